@@ -1,5 +1,5 @@
-//! Applies arbitrary bytes as the payload of a log entry. Nothing may panic. Two replicas, one of them the gateway node, must reach the
-//! same outcome, digest and contents, and must be able to apply the next entry.
+//! Applies arbitrary bytes as the payload of a log entry. Nothing may panic. Two replicas, one of them the
+//! gateway node, must reach the same outcome, digest and contents, and must be able to apply the next entry.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Decodes arbitrary bytes, in arbitrary chunks, as cluster bus traffic: frames, messages and snapshot transfers.
+//! Decodes arbitrary bytes, in arbitrary chunks, as cluster bus traffic: frames, messages and snapshot
+//! transfers.
 
 #![no_main]
 

@@ -1,10 +1,13 @@
-//! Executes every command in the command table with arbitrary arguments, in batches and transactions, while time advances.
+//! Executes every command in the command table with arbitrary arguments, in batches and transactions, while
+//! time advances.
 //!
-//! An input is text with one command per line, so that findings are readable. A backquote stands for a space within an argument, which
-//! scripts need. A custom mutator generates lines from the command table, with meaningful arguments and all documented options.
+//! An input is text with one command per line, so that findings are readable. A backquote stands for a space
+//! within an argument, which scripts need. A custom mutator generates lines from the command table, with
+//! meaningful arguments and all documented options.
 //!
-//! Two replicas apply everything, one of them as the gateway node, and a third one starts from a snapshot on the way. They must agree on
-//! everything. Each reply must be one well-formed value, and neither failed commands nor reads may change anything.
+//! Two replicas apply everything, one of them as the gateway node, and a third one starts from a snapshot on
+//! the way. They must agree on everything. Each reply must be one well-formed value, and neither failed
+//! commands nor reads may change anything.
 
 #![no_main]
 
@@ -20,16 +23,19 @@ const TERM: u64 = 3;
 const START_MS: u64 = 1_700_000_000_000;
 const LINES_MAX: usize = 40;
 
-/// The dictionary for arguments, besides the options in the command table: keys (first those that exist in the seed corpus), boundary
-/// numbers and small scripts.
-const WORDS: &str = "a b c d text number list list2 set hash zset stream group c1 hll geo missing 0 1 -1 2 3 7 100 -100 5000 \
-    1.5 -0 1e400 0.1 nan inf +1 0x1 4294967295 9223372036854775807 -9223372036854775808 9223372036854775808 1700000000 \
-    1700000001000 1800000000000 string # ( [ - + -inf +inf (1 [a $ > * = ~ 0-0 0-1 1700000000000-0 1-* u8 i64 u63 #1 ? [a- \\ a* \
-    km m SLEEP DIGEST listpack 13.361389 38.115556 200 f lib return`1 return`{1,'a',{},1.5,false} return`redis.call(unpack(ARGV)) \
-    return`redis.pcall(KEYS[1],ARGV[1]) return`redis.call('SET',KEYS[1],ARGV[1])`.. return`redis.call('HGETALL',KEYS[1]) \
-    redis.setresp(3)`return`redis.call('HGETALL',KEYS[1]) for`i=1,9`do`redis.call('RPUSH',KEYS[1],i)`end`error('x') \
-    return`cjson.decode(ARGV[1]) return`cmsgpack.unpack(ARGV[1]) return`struct.unpack('>I2s0',ARGV[1]) while`true`do`end \
-    return`math.random(100) return`string.rep('x',100) #!lua`name=lib\nredis.register_function('f',function(k,a)return`redis.call('INCR',k[1])end)";
+/// The dictionary for arguments, besides the options in the command table: keys (first those that exist in
+/// the seed corpus), boundary numbers and small scripts.
+const WORDS: &str = "a b c d text number list list2 set hash zset stream group c1 hll geo missing 0 1 -1 2 3 \
+     7 100 -100 5000 1.5 -0 1e400 0.1 nan inf +1 0x1 4294967295 9223372036854775807 -9223372036854775808 \
+     9223372036854775808 1700000000 1700000001000 1800000000000 string # ( [ - + -inf +inf (1 [a $ > * = ~ \
+     0-0 0-1 1700000000000-0 1-* u8 i64 u63 #1 ? [a- \\ a* km m SLEEP DIGEST listpack 13.361389 38.115556 \
+     200 f lib return`1 return`{1,'a',{},1.5,false} return`redis.call(unpack(ARGV)) \
+     return`redis.pcall(KEYS[1],ARGV[1]) return`redis.call('SET',KEYS[1],ARGV[1])`.. \
+     return`redis.call('HGETALL',KEYS[1]) redis.setresp(3)`return`redis.call('HGETALL',KEYS[1]) \
+     for`i=1,9`do`redis.call('RPUSH',KEYS[1],i)`end`error('x') return`cjson.decode(ARGV[1]) \
+     return`cmsgpack.unpack(ARGV[1]) return`struct.unpack('>I2s0',ARGV[1]) while`true`do`end \
+     return`math.random(100) return`string.rep('x',100) #!lua`name=lib\n\
+     redis.register_function('f',function(k,a)return`redis.call('INCR',k[1])end)";
 
 static NAMES: LazyLock<Vec<&'static Command>> = LazyLock::new(|| {
     let every =
@@ -56,7 +62,8 @@ static KNOWN: LazyLock<Vec<&'static str>> = LazyLock::new(|| {
 /// The number of leading dictionary words that are keys.
 const KEYS: usize = 15;
 
-/// Splits a line into arguments. Shortens numbers that would create strings of hundreds of megabytes, which is valid but slow.
+/// Splits a line into arguments. Shortens numbers that would create strings of hundreds of megabytes, which
+/// is valid but slow.
 fn args_of(line: &[u8]) -> Vec<Vec<u8>> {
     let spaced = |word: &[u8]| {
         shorten_number(word).iter().map(|byte| if *byte == b'`' { b' ' } else { *byte }).collect()

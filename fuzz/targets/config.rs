@@ -1,5 +1,6 @@
-//! Parses arbitrary configuration files, and sets arbitrary parameter values through the file, `--set`, CONFIG SET and the replicated
-//! settings. Nothing may panic, a rejected value must change nothing, and a displayed value must be accepted again.
+//! Parses arbitrary configuration files, and sets arbitrary parameter values through the file, `--set`,
+//! CONFIG SET and the replicated settings. Nothing may panic, a rejected value must change nothing, and a
+//! displayed value must be accepted again.
 
 #![no_main]
 

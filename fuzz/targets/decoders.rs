@@ -1,8 +1,9 @@
-//! Feeds arbitrary bytes to the Lua libraries cjson, cmsgpack and struct, and to the conversions around them. Two replicas must agree on
-//! the value or error.
+//! Feeds arbitrary bytes to the Lua libraries cjson, cmsgpack and struct, and to the conversions around them.
+//! Two replicas must agree on the value or error.
 //!
-//! A decoded value must survive a round trip with the same encoded length. Only lengths are compared, because the order of a table depends
-//! on insertion order. As in Redis, MessagePack drops values nested more than 16 deep, so those are compared from the second round trip on.
+//! A decoded value must survive a round trip with the same encoded length. Only lengths are compared, because
+//! the order of a table depends on insertion order. As in Redis, MessagePack drops values nested more than 16
+//! deep, so those are compared from the second round trip on.
 
 #![no_main]
 
@@ -17,17 +18,20 @@ const TIME_MS: u64 = 1_700_000_000_000;
 /// The scripts that process the input.
 const SCRIPTS: [&str; 8] = [
     "return cjson.decode(ARGV[1])",
-    "local a = cjson.encode(cjson.decode(ARGV[1])) local b = cjson.encode(cjson.decode(a)) assert(#a == #b, 'other json') return a",
+    "local a = cjson.encode(cjson.decode(ARGV[1])) local b = cjson.encode(cjson.decode(a)) assert(#a == #b, \
+     'other json') return a",
     "return {cmsgpack.unpack(ARGV[1])}",
-    "local function again(x) return cmsgpack.pack(cmsgpack.unpack(x)) end \
-     local function deep(v, n) if type(v) ~= 'table' then return false end if n > 15 then return true end \
-     for k, x in pairs(v) do if deep(k, n + 1) or deep(x, n + 1) then return true end end return false end \
-     local a = again(ARGV[1]) local b = again(a) \
-     assert(#b == #again(b) and (#a == #b or deep({cmsgpack.unpack(ARGV[1])}, -1)), 'other msgpack') return a",
+    "local function again(x) return cmsgpack.pack(cmsgpack.unpack(x)) end local function deep(v, n) if \
+     type(v) ~= 'table' then return false end if n > 15 then return true end for k, x in pairs(v) do if \
+     deep(k, n + 1) or deep(x, n + 1) then return true end end return false end local a = again(ARGV[1]) \
+     local b = again(a) assert(#b == #again(b) and (#a == #b or deep({cmsgpack.unpack(ARGV[1])}, -1)), \
+     'other msgpack') return a",
     "return {cmsgpack.unpack_limit(ARGV[1], 3)}",
     "local n = tonumber(ARGV[3]) return {struct.unpack(ARGV[2], ARGV[1], n)}",
-    "return {struct.pack(ARGV[2], ARGV[1], tonumber(ARGV[3]), ARGV[1], tonumber(ARGV[3])), struct.size(ARGV[2])}",
-    "return {string.format(ARGV[2], ARGV[1]), string.find(ARGV[1], ARGV[2]), tonumber(ARGV[1]), redis.sha1hex(ARGV[1])}",
+    "return {struct.pack(ARGV[2], ARGV[1], tonumber(ARGV[3]), ARGV[1], tonumber(ARGV[3])), \
+     struct.size(ARGV[2])}",
+    "return {string.format(ARGV[2], ARGV[1]), string.find(ARGV[1], ARGV[2]), tonumber(ARGV[1]), \
+     redis.sha1hex(ARGV[1])}",
 ];
 
 #[derive(Default)]

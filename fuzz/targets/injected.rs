@@ -1,4 +1,5 @@
-//! Checks that coverage guidance works, with an injected bug that a guided fuzzer finds in seconds and random input practically never.
+//! Checks that coverage guidance works, with an injected bug that a guided fuzzer finds in seconds and random
+//! input practically never.
 //!
 //! The script `run` fails unless this target crashes.
 

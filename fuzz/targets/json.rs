@@ -1,5 +1,6 @@
-//! Parses the first line as a JSON path and the rest as JSON text or CBOR, and then reads and writes at that path. Every document must
-//! survive its text and a snapshot, and the recorded changes of a write must repeat it.
+//! Parses the first line as a JSON path and the rest as JSON text or CBOR, and then reads and writes at that
+//! path. Every document must survive its text and a snapshot, and the recorded changes of a write must repeat
+//! it.
 
 #![no_main]
 

@@ -1,9 +1,10 @@
-//! Recovers a write-ahead log from corrupted files. Recovery must succeed or report the damage, never panic, and never return an entry or a
-//! vote that was not written. Entries acknowledged afterwards must survive the next restart (R6).
+//! Recovers a write-ahead log from corrupted files. Recovery must succeed or report the damage, never panic,
+//! and never return an entry or a vote that was not written. Entries acknowledged afterwards must survive the
+//! next restart (R6).
 //!
-//! A real log is written to the in-memory disk of the `log` crate's tests, and then corrupted as the input directs. Most changes model
-//! failing hardware. Arbitrary bytes may forge a record with a valid checksum, because the fuzzer traces comparisons. For inputs with such
-//! bytes, only panics count.
+//! A real log is written to the in-memory disk of the `log` crate's tests, and then corrupted as the input
+//! directs. Most changes model failing hardware. Arbitrary bytes may forge a record with a valid checksum,
+//! because the fuzzer traces comparisons. For inputs with such bytes, only panics count.
 
 #![no_main]
 

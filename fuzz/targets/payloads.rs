@@ -1,5 +1,5 @@
-//! Passes arbitrary bytes to RESTORE. All replicas must either reject them without side effects, or create an ordinary value that can be
-//! used, dumped, restored again and included in a snapshot.
+//! Passes arbitrary bytes to RESTORE. All replicas must either reject them without side effects, or create an
+//! ordinary value that can be used, dumped, restored again and included in a snapshot.
 //!
 //! The trailing checksum would block the fuzzer, so half of the inputs get a valid one.
 

@@ -1,5 +1,5 @@
-//! Decodes arbitrary bytes as RESP requests, under several limits. The result must not depend on how the input is split into chunks, and
-//! memory use must stay proportional to the input.
+//! Decodes arbitrary bytes as RESP requests, under several limits. The result must not depend on how the
+//! input is split into chunks, and memory use must stay proportional to the input.
 
 #![no_main]
 
@@ -43,7 +43,8 @@ fn decode(stream: &[u8], cuts: &[usize], limits: Limits) -> (Requests, Option<Pr
     (requests, None)
 }
 
-/// Decodes like a session that is low on memory: it skips requests that declare a large size, and keeps the connection open.
+/// Decodes like a session that is low on memory: it skips requests that declare a large size, and keeps the
+/// connection open.
 fn skip(stream: &[u8], cuts: &[usize], above: usize) {
     let mut decoder = Decoder::new(Limits::default());
     for piece in cuts.windows(2) {

@@ -1,7 +1,9 @@
-//! The first line has the arguments of `FT.CREATE`, separated by spaces. The second has those of `FT.SEARCH` and `FT.AGGREGATE` after the
-//! index, separated by tabs. Each further line writes a key: JSON text, or the fields and values of a hash, separated by tabs.
+//! The first line has the arguments of `FT.CREATE`, separated by spaces. The second has those of `FT.SEARCH`
+//! and `FT.AGGREGATE` after the index, separated by tabs. Each further line writes a key: JSON text, or the
+//! fields and values of a hash, separated by tabs.
 //!
-//! A definition must survive its own arguments, the index must agree with the plain evaluator, and a reply must be one RESP value.
+//! A definition must survive its own arguments, the index must agree with the plain evaluator, and a reply
+//! must be one RESP value.
 
 #![no_main]
 
@@ -25,9 +27,14 @@ use quorate_search::{
 const KEYS: &[u8] = b"dbeac";
 
 fn seed_corpus() -> Vec<Vec<u8>> {
-    let schema = "SCHEMA $.t AS t TEXT WEIGHT 2 INDEXEMPTY $.g AS g TAG INDEXMISSING $.n AS n NUMERIC SORTABLE $.p AS p GEO \
-                  $.v AS v VECTOR HNSW 6 TYPE FLOAT16 DIM 2 DISTANCE_METRIC L2";
-    let hashes = "t\tred boats\tg\tx,y z\tn\t1\tp\t1,2\tv\t0<0=\nt\tthe boat é\tn\t-2\tv\t1234\nt\t\tg\tx\nn\tx\n\nt\tred boats\tg\tx\tn\t1";
+    let schema = "SCHEMA $.t AS t TEXT WEIGHT 2 INDEXEMPTY $.g AS g TAG INDEXMISSING $.n AS n NUMERIC \
+                  SORTABLE $.p AS p GEO $.v AS v VECTOR HNSW 6 TYPE FLOAT16 DIM 2 DISTANCE_METRIC L2";
+    let hashes = "t\tred boats\tg\tx,y z\tn\t1\tp\t1,2\tv\t0<0=\n\
+                  t\tthe boat é\tn\t-2\tv\t1234\n\
+                  t\t\tg\tx\n\
+                  n\tx\n\
+                  \n\
+                  t\tred boats\tg\tx\tn\t1";
     let json = r#"{"t":["red boats","é"],"g":["x",true],"n":[1,3],"p":"1,2","v":[1,2]}
                   {"t":"","g":null,"n":-2,"v":[[0,0],[3,4]]}
                   {"t":"boat red","g":"y z"}"#;

@@ -1,8 +1,8 @@
-//! Restores arbitrary bytes, in arbitrary chunks, as a snapshot. They must either be rejected, or yield a usable state that survives
-//! another snapshot and restore.
+//! Restores arbitrary bytes, in arbitrary chunks, as a snapshot. They must either be rejected, or yield a
+//! usable state that survives another snapshot and restore.
 //!
-//! The trailing checksum would block the fuzzer, so half of the inputs get a valid one. Such an input is a forged snapshot with arbitrary
-//! contents, so the concern is memory use and panics.
+//! The trailing checksum would block the fuzzer, so half of the inputs get a valid one. Such an input is a
+//! forged snapshot with arbitrary contents, so the concern is memory use and panics.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! Decodes arbitrary bytes as RESP replies. The values must not depend on how the input is split into chunks, and must survive a round
-//! trip.
+//! Decodes arbitrary bytes as RESP replies. The values must not depend on how the input is split into chunks,
+//! and must survive a round trip.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Authenticates HTTP requests. A request may see keys and their names only if its sender could see them on a client port.
+//! Authenticates HTTP requests. A request may see keys and their names only if its sender could see them on a
+//! client port.
 //!
 //! The checks do not wait for the thread that serves clients, so a slow command never delays a scrape.
 
@@ -156,7 +157,8 @@ impl Authenticator {
         (is_loopback_only && !caller.is_local()).then_some(LOCAL_ONLY)
     }
 
-    /// Whether the `Host` header rules out DNS rebinding, in which a web page points its own name at this node.
+    /// Whether the `Host` header rules out DNS rebinding, in which a web page points its own name at this
+    /// node.
     fn is_own_host(&self, headers: &HeaderMap) -> bool {
         let host = host_of(headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default());
         let mut names = self.names.iter().map(String::as_str).chain(["localhost"]);
@@ -180,7 +182,8 @@ impl Authenticator {
         }
     }
 
-    /// Whether the ACL and `rename-command` let the user execute a command line. The command's name must be in lower case.
+    /// Whether the ACL and `rename-command` let the user execute a command line. The command's name must be
+    /// in lower case.
     pub(crate) fn may_execute(&self, user: &User, line: &[&[u8]]) -> bool {
         !self.renamed.iter().any(|name| name.as_bytes() == line[0])
             && resolve(line).is_ok_and(|command| user.check(command, line).is_ok())

@@ -46,7 +46,8 @@ fn percentiles(now: &Histogram, before: &Histogram) -> (u64, u64) {
 }
 
 impl History {
-    /// Adds a sample. `sample` holds the gauges. The other arguments are cumulative since the start of the node.
+    /// Adds a sample. `sample` holds the gauges. The other arguments are cumulative since the start of the
+    /// node.
     pub(crate) fn add(&mut self, sample: Sample, tally: NodeTotals, (writes, reads): (Histogram, Histogram)) {
         let before = std::mem::replace(&mut self.before, Totals { tally, writes, reads });
         let now = &self.before;

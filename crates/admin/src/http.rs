@@ -1,8 +1,9 @@
 //! The HTTP server and the endpoints of a node:
 //!
 //! - `/health/live`: 200 while the process is running, regardless of other nodes.
-//! - `/health/ready`: 200 while the node is ready, as `quorate_cluster` defines that; otherwise 503 with the reason.
-//!   With `?wait-for-indexes=SECONDS`, it also waits up to that long for the search indexes after a start.
+//! - `/health/ready`: 200 while the node is ready, as `quorate_cluster` defines that; otherwise 503 with the
+//!   reason. With `?wait-for-indexes=SECONDS`, it also waits up to that long for the search indexes after a
+//!   start.
 //! - `/health/leader`: 200 while the node is ready and leads shard 0; otherwise 503.
 //! - `/metrics`: Prometheus metrics in the OpenMetrics text format ([`crate::metrics`]).
 //! - `/dashboard`: the console ([`crate::dashboard`]).
@@ -37,7 +38,8 @@ use crate::metrics::as_prometheus_text;
 use crate::pacing::take_turn;
 use crate::status::{NodeStatus, StatusFn};
 
-/// The maximum number of open connections. A new one evicts the longest idle one, so idle connections cannot block a health check.
+/// The maximum number of open connections. A new one evicts the longest idle one, so idle connections cannot
+/// block a health check.
 const CONNECTIONS_MAX: usize = 64;
 /// The time within which the request headers must arrive.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -75,7 +77,8 @@ pub fn metrics_response<B>(request: &Request<B>, page: String) -> HttpResponse {
     }
 }
 
-/// Produces the body of `/metrics`. Its argument decides whether the caller may see the name of a queue or an index.
+/// Produces the body of `/metrics`. Its argument decides whether the caller may see the name of a queue or an
+/// index.
 pub type MetricsFn = Arc<dyn Fn(&dyn Fn(Named<'_>) -> bool) -> String + Send + Sync>;
 
 /// The endpoints of a node, with their data sources.
@@ -253,11 +256,12 @@ impl Endpoints for NodeEndpoints {
                 let (head, _) = request.into_parts();
                 let asked = dashboard::Request { uri: head.uri, headers: head.headers, caller };
                 dashboard.respond(asked).await.unwrap_or_else(|| {
-                text(
+                    text(
                     StatusCode::NOT_FOUND,
-                    "not found; the endpoints are /dashboard, /health/live, /health/ready, /health/serving, /health/leader, /metrics and /status\n".into(),
+                    "not found; the endpoints are /dashboard, /health/live, /health/ready, /health/serving, \
+                     /health/leader, /metrics and /status\n".into(),
                 )
-            })
+                })
             }
         }
     }

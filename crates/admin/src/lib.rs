@@ -11,8 +11,8 @@
 //! | `pacing` | spreads requests over iterations of the event loop |
 //! | [`traces`] | OpenTelemetry traces of writes |
 //!
-//! The thread that serves clients publishes its statistics once a second. Scrapes and the charts read that copy and do not wait for a
-//! slow command.
+//! The thread that serves clients publishes its statistics once a second. Scrapes and the charts read that
+//! copy and do not wait for a slow command.
 
 pub mod auth;
 pub mod dashboard;

@@ -1,6 +1,7 @@
 //! Spreads the work of HTTP requests over iterations of the event loop, which also runs Raft (R20).
 //!
-//! Each step of a request is short, but those of all connections in a row could delay a heartbeat. Large JSON is built on another thread.
+//! Each step of a request is short, but those of all connections in a row could delay a heartbeat. Large JSON
+//! is built on another thread.
 
 use tokio::sync::Mutex;
 

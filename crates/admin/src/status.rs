@@ -145,7 +145,8 @@ pub struct MemberStatus {
     pub matched: Option<u64>,
     /// The number of entries by which the member lags behind the leader's log.
     pub lag: Option<u64>,
-    /// Whether the member has responded to this node recently. `None` if it has not been probed for long enough.
+    /// Whether the member has responded to this node recently. `None` if it has not been probed for long
+    /// enough.
     pub reachable: Option<bool>,
     /// The milliseconds since its last response.
     pub answered_ms_ago: Option<u64>,

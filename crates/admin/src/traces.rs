@@ -1,7 +1,8 @@
 //! Exports OpenTelemetry traces of writes to `otlp-endpoint`, as OTLP over HTTP with JSON.
 //!
-//! The trace ID of a batch is a hash of the batch's identity. Each node therefore exports its own spans, and the collector joins them. If a
-//! client has passed its own trace context, its write also appears in that trace, with a link to the batch's trace.
+//! The trace ID of a batch is a hash of the batch's identity. Each node therefore exports its own spans, and
+//! the collector joins them. If a client has passed its own trace context, its write also appears in that
+//! trace, with a link to the batch's trace.
 
 use std::rc::Rc;
 use std::thread;
@@ -25,7 +26,8 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const INTERNAL: u8 = 1;
 const SERVER: u8 = 2;
 
-/// Starts a thread that exports traces to `endpoint`. One batch in `every` is sampled. `node` is the node's announced address.
+/// Starts a thread that exports traces to `endpoint`. One batch in `every` is sampled. `node` is the node's
+/// announced address.
 pub fn start(endpoint: &str, every: u64, node: String) -> anyhow::Result<Tracer> {
     let url = format!("{}/v1/traces", endpoint.trim().trim_end_matches('/'));
     let url = reqwest::Url::parse(&url).with_context(|| format!("otlp-endpoint {endpoint}"))?;

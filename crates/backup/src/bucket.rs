@@ -14,7 +14,8 @@ use tokio::runtime::Runtime;
 use crate::s3::{self, Credentials};
 
 pub(crate) const SCHEME: &str = "s3://";
-/// The part size of a multipart upload; one part is buffered in memory. S3 allows 10,000 parts, so very large files use larger ones.
+/// The part size of a multipart upload; one part is buffered in memory. S3 allows 10,000 parts, so very large
+/// files use larger ones.
 const PART_BYTES: usize = 16 << 20;
 const PARTS_MAX: u64 = 9_000;
 
@@ -23,7 +24,8 @@ pub(crate) struct Bucket {
     /// Shared by all requests, because a pooled connection belongs to the runtime that opened it.
     runtime: Arc<Runtime>,
     store: AmazonS3,
-    /// Like `store`, but sends a checksum with each upload. Object Lock requires one, and some other stores reject it.
+    /// Like `store`, but sends a checksum with each upload. Object Lock requires one, and some other stores
+    /// reject it.
     with_checksums: AmazonS3,
     needs_checksums: AtomicBool,
     prefix: Path,
@@ -43,7 +45,8 @@ pub(crate) fn parse(location: &str) -> anyhow::Result<Option<(&str, Path)>> {
     );
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     ensure!(!bucket.is_empty(), "{location} has no bucket name: expected s3://BUCKET/PREFIX");
-    // The name becomes part of a URL, where other characters could select another host. Ceph has names of the form TENANT:BUCKET.
+    // The name becomes part of a URL, where other characters could select another host. Ceph has names of the
+    // form TENANT:BUCKET.
     ensure!(
         bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte)),
         "a bucket name consists of letters, digits, dots, hyphens and underscores"
@@ -254,7 +257,8 @@ fn to_io_error(error: Error) -> io::Error {
     io::Error::new(kind, text)
 }
 
-/// Reduces the error of a store to one line. Some stores return an HTML page; most return XML with a `Message` element.
+/// Reduces the error of a store to one line. Some stores return an HTML page; most return XML with a
+/// `Message` element.
 fn summarize_error(error: &str) -> String {
     let inside = |tag: &str| {
         let (_, rest) = error.split_once(&format!("<{tag}>"))?;
@@ -277,7 +281,8 @@ mod tests {
     fn an_error_page_is_reduced_to_one_line() {
         let page = "in 7ms  - status code: 500: <!DOCTYPE HTML>\n<html>\n</html>\n: again <html>";
         assert_eq!(summarize_error(page), "in 7ms - status code: 500");
-        let said = "status 403: <?xml version=\"1.0\"?>\n<Error><Code>X</Code><Message>No such key.</Message></Error>";
+        let said = "status 403: <?xml version=\"1.0\"?>\n\
+                    <Error><Code>X</Code><Message>No such key.</Message></Error>";
         assert_eq!(summarize_error(said), "status 403: No such key.");
         assert_eq!(summarize_error("timed out"), "timed out");
     }

@@ -9,15 +9,17 @@ use crate::listing::{Listing, Sizes};
 
 /// A new base backup is due when the newest one reaches this age.
 const BASE_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
-/// A new base backup is also due when the log after the newest one has reached this size and twice the size of the largest base backup.
-/// Replaying such a log would take longer than restoring from a new one. The largest counts, so that a mass deletion does not make base
-/// backups more frequent, which would expire the earlier ones sooner under `backup-keep`.
+/// A new base backup is also due when the log after the newest one has reached this size and twice the size
+/// of the largest base backup. Replaying such a log would take longer than restoring from a new one. The
+/// largest counts, so that a mass deletion does not make base backups more frequent, which would expire the
+/// earlier ones sooner under `backup-keep`.
 const LOG_BYTES_MIN: u64 = 64 << 20;
 
 /// A base backup, usually the newest one.
 #[derive(Debug, Clone)]
 pub(crate) struct BaseBackup {
-    /// The name of the backup, followed by the mark file of each other shard. A mark records the log position of that shard in the backup.
+    /// The name of the backup, followed by the mark file of each other shard. A mark records the log position
+    /// of that shard in the backup.
     pub(crate) positions: Vec<Name>,
     pub(crate) bytes: u64,
     /// The total size of the log files after the backup.
@@ -80,7 +82,8 @@ impl BaseBackup {
         is_old || self.log_bytes >= LOG_BYTES_MIN.max(self.bytes.max(largest_bytes) * 2)
     }
 
-    /// Describes the first gap in the log after this backup, if there is one. `written` has the last entry that was shipped for each shard.
+    /// Describes the first gap in the log after this backup, if there is one. `written` has the last entry
+    /// that was shipped for each shard.
     pub(crate) fn find_gap(&self, listing: &Listing, written: &[u64]) -> Option<String> {
         let mut ends: BTreeMap<usize, u64> = written.iter().copied().enumerate().collect();
         let mut reached: BTreeMap<usize, u64> =
@@ -100,7 +103,8 @@ impl BaseBackup {
         })
     }
 
-    /// Whether this backup and the log after it are encrypted for the keys with this fingerprint. `None` stands for no encryption.
+    /// Whether this backup and the log after it are encrypted for the keys with this fingerprint. `None`
+    /// stands for no encryption.
     pub(crate) fn is_encrypted_for(&self, listing: &Listing, fingerprint: Option<&str>) -> bool {
         let mut files = self.log(&listing.files).map(|(name, _)| name).chain([self.name()]);
         let mut markers = listing.keys.iter().filter(|marker| marker.base >= *self.name());
@@ -112,7 +116,8 @@ impl BaseBackup {
     }
 }
 
-/// The position before the first entry. A shard that was created after a base backup is restored from its log alone.
+/// The position before the first entry. A shard that was created after a base backup is restored from its log
+/// alone.
 pub(crate) fn start_of(shard: usize, cluster: &str) -> Name {
     Name { shard, cluster: cluster.to_owned(), ..Name::default() }
 }

@@ -62,8 +62,9 @@ Examples:
 
 /// Back up all data of a running cluster.
 ///
-/// The backup contains every write that was acknowledged before it started, and is verified during the transfer. Exits with 0 only if it is
-/// durably stored. The ACL user needs only +quorate|backup, and +quorate|node for --follow.
+/// The backup contains every write that was acknowledged before it started, and is verified during the
+/// transfer. Exits with 0 only if it is durably stored. The ACL user needs only +quorate|backup, and
+/// +quorate|node for --follow.
 #[derive(Debug, Args)]
 #[command(after_help = BACKUP_EXAMPLES)]
 pub struct Backup {
@@ -71,8 +72,9 @@ pub struct Backup {
     #[arg(long, value_name = "HOST:PORT|URL", default_value = "127.0.0.1:6379")]
     pub(crate) addr: String,
 
-    /// Backup directory, created if missing, or s3://BUCKET/PREFIX with credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (set
-    /// AWS_ENDPOINT_URL for a store other than Amazon S3). Each backup is one zstd-compressed file
+    /// Backup directory, created if missing, or s3://BUCKET/PREFIX with credentials in AWS_ACCESS_KEY_ID and
+    /// AWS_SECRET_ACCESS_KEY (set AWS_ENDPOINT_URL for a store other than Amazon S3). Each backup is one
+    /// zstd-compressed file
     #[arg(long, value_name = "LOCATION")]
     pub(crate) to: String,
 
@@ -84,8 +86,9 @@ pub struct Backup {
     #[arg(long, value_name = "KEY")]
     pub(crate) encrypt_to: Vec<String>,
 
-    /// Keep running and archive the log, for point-in-time recovery to any second since the oldest backup. A new base backup is taken
-    /// daily, or when the log outgrows the last one. If the node fails, another node is used
+    /// Keep running and archive the log, for point-in-time recovery to any second since the oldest backup. A
+    /// new base backup is taken daily, or when the log outgrows the last one. If the node fails, another node
+    /// is used
     #[arg(long)]
     pub(crate) follow: bool,
 
@@ -114,11 +117,13 @@ pub struct Restore {
     #[arg(value_name = "DIR")]
     pub(crate) more: Vec<PathBuf>,
 
-    /// Replay the whole log, compare the state with each base backup, and list the intervals that cannot be restored
+    /// Replay the whole log, compare the state with each base backup, and list the intervals that cannot be
+    /// restored
     #[arg(long, conflicts_with_all = ["time", "before", "deletions", "data_dir", "into"], help_heading = "Point in time")]
     pub(crate) verify: bool,
 
-    /// Restore the state at this time: '2026-12-18 10:15:30' (UTC), 2026-12-18T12:15+02:00, '2026-12-18 11:15 Europe/Berlin', or -10m
+    /// Restore the state at this time: '2026-12-18 10:15:30' (UTC), 2026-12-18T12:15+02:00, '2026-12-18 11:15
+    /// Europe/Berlin', or -10m
     #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true, help_heading = "Point in time")]
     pub(crate) time: Option<u64>,
 
@@ -134,12 +139,13 @@ pub struct Restore {
     #[arg(long, value_name = "DIR", conflicts_with = "into")]
     pub(crate) data_dir: Option<PathBuf>,
 
-    /// With --data-dir, for data that exceeds one host's memory: write the keys to this new file, to be loaded with redis-cli --pipe
+    /// With --data-dir, for data that exceeds one host's memory: write the keys to this new file, to be
+    /// loaded with redis-cli --pipe
     #[arg(long, value_name = "FILE", requires = "data_dir")]
     pub(crate) keys_to: Option<PathBuf>,
 
-    /// With --data-dir: replace the cluster that has the cluster secret in this file. The new cluster keeps the secret, and old nodes stop
-    /// when they find it at a member's address
+    /// With --data-dir: replace the cluster that has the cluster secret in this file. The new cluster keeps
+    /// the secret, and old nodes stop when they find it at a member's address
     #[arg(long, value_name = "FILE", requires = "data_dir")]
     pub(crate) replace: Option<PathBuf>,
 
@@ -147,8 +153,8 @@ pub struct Restore {
     #[arg(long, value_name = "HOST:PORT|URL", requires = "pattern", help_heading = "Restoring keys")]
     pub(crate) into: Option<String>,
 
-    /// Keys to restore, as a glob pattern like that of KEYS: 'user:*'. Locks are skipped. A restored queue may contain jobs that have been
-    /// completed since
+    /// Keys to restore, as a glob pattern like that of KEYS: 'user:*'. Locks are skipped. A restored queue
+    /// may contain jobs that have been completed since
     #[arg(
         long = "match",
         id = "pattern",
@@ -165,9 +171,11 @@ pub struct Restore {
     pub(crate) login: LoginOptions,
 }
 
-/// Inspect the data directory of a stopped node, or run unsafe recovery after the permanent loss of a majority.
+/// Inspect the data directory of a stopped node, or run unsafe recovery after the permanent loss of a
+/// majority.
 ///
-/// Without --accept-loss nothing is changed: the command shows what the directory contains, what it may lack, and what to do.
+/// Without --accept-loss nothing is changed: the command shows what the directory contains, what it may lack,
+/// and what to do.
 #[derive(Debug, Args)]
 #[command(after_help = RECOVER_EXAMPLES)]
 pub struct Recover {
@@ -183,7 +191,8 @@ pub struct Recover {
     #[arg(long, value_name = "DIR", requires = "accept_loss", conflicts_with = "node_id")]
     pub(crate) into: Option<PathBuf>,
 
-    /// Make this node the only voter of a new cluster with its data. Writes that only other nodes have are lost
+    /// Make this node the only voter of a new cluster with its data. Writes that only other nodes have are
+    /// lost
     #[arg(long)]
     pub accept_loss: bool,
 
@@ -191,15 +200,18 @@ pub struct Recover {
     #[arg(long, conflicts_with = "accept_loss")]
     pub(crate) deletions: bool,
 
-    /// With --accept-loss: roll back to just before this command, as listed by --deletions. All later writes are discarded
+    /// With --accept-loss: roll back to just before this command, as listed by --deletions. All later writes
+    /// are discarded
     #[arg(long, value_name = "ENTRY:COMMAND", requires = "accept_loss", value_parser = parse_point)]
     pub(crate) before: Option<RecoveryPoint>,
 
-    /// With --accept-loss: stop the nodes of the old cluster even if it still serves, or if this directory is a copy
+    /// With --accept-loss: stop the nodes of the old cluster even if it still serves, or if this directory is
+    /// a copy
     #[arg(long, requires = "accept_loss")]
     pub(crate) replace: bool,
 
-    /// With --accept-loss: create a separate database, which never stops a node of the old cluster, and clear its backup-to
+    /// With --accept-loss: create a separate database, which never stops a node of the old cluster, and clear
+    /// its backup-to
     #[arg(long, requires = "accept_loss", conflicts_with = "replace")]
     pub(crate) separate: bool,
 

@@ -17,7 +17,8 @@ use sha2::{Digest, Sha256};
 const ZSTD_LEVEL: i32 = 1;
 const DAMAGED: &str = "it is damaged: take another copy of it";
 
-/// The age public keys that backups are encrypted for, and their fingerprint. Without keys, backups are not encrypted.
+/// The age public keys that backups are encrypted for, and their fingerprint. Without keys, backups are not
+/// encrypted.
 #[derive(Default)]
 pub(crate) struct Recipients(Vec<Box<dyn Recipient + Send + Sync>>, Option<String>);
 
@@ -35,7 +36,8 @@ impl Recipients {
                 recipients.push(Box::new(reader));
             } else if key.starts_with("AGE-SECRET-KEY-") {
                 bail!(
-                    "that is a secret key, which only a restore needs: give the public key, which starts with age1"
+                    "that is a secret key, which only a restore needs: give the public key, which starts \
+                     with age1"
                 );
             } else {
                 bail!("{key} is not an age public key (age1…): generate a key pair with `age-keygen -o KEY`");

@@ -1,6 +1,7 @@
 //! Selects the files that expire: by age, by count, or because a directory is short of space.
 //!
-//! The *first* base backup is the one at which the retained log begins. Older base backups that stay are *daily backups*, without a log.
+//! The *first* base backup is the one at which the retained log begins. Older base backups that stay are
+//! *daily backups*, without a log.
 
 mod removal;
 
@@ -12,9 +13,11 @@ use quorate_replica::backup::log_archive::Name;
 
 use crate::listing::Listing;
 
-/// The log expires in this many steps for each window, so that a restore rarely loses a file that it is about to read.
+/// The log expires in this many steps for each window, so that a restore rarely loses a file that it is about
+/// to read.
 const STEPS_PER_WINDOW: u64 = 24;
-/// Neither age nor a lack of space removes these newest base backups. If the newest is damaged, a restore uses the other and the log.
+/// Neither age nor a lack of space removes these newest base backups. If the newest is damaged, a restore
+/// uses the other and the log.
 const BASES_MIN: usize = 2;
 
 /// Which backups are retained.
@@ -24,7 +27,8 @@ pub(crate) enum Policy {
     All,
     /// This many base backups, with their log.
     Count(usize),
-    /// Every moment of the last `window_ms`, and a base backup for each of `days` earlier days. At least as many base backups keep their log.
+    /// Every moment of the last `window_ms`, and a base backup for each of `days` earlier days. At least as
+    /// many base backups keep their log.
     Age { window_ms: u64, days: usize },
 }
 
@@ -40,7 +44,8 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    /// `missing_bytes` is the space that the location needs. Only [`Policy::Age`] shortens its window for that.
+    /// `missing_bytes` is the space that the location needs. Only [`Policy::Age`] shortens its window for
+    /// that.
     pub(crate) fn of(listing: &Listing, policy: Policy, now_ms: u64, missing_bytes: u64) -> Self {
         // Backups are sorted by log position, so a clock that steps back cannot reorder them.
         let bases: Vec<&Name> = listing.files.keys().filter(|name| name.is_backup()).collect();
@@ -89,7 +94,8 @@ impl Expiry {
     }
 }
 
-/// The position in `bases` of the newest one from which the whole window can be restored, and which leaves at least `count_min`.
+/// The position in `bases` of the newest one from which the whole window can be restored, and which leaves at
+/// least `count_min`.
 fn first_in_window(
     listing: &Listing,
     bases: &[&Name],

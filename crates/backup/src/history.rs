@@ -1,7 +1,8 @@
 //! Decides whether the files in a location are the history of the cluster that is about to add to them.
 //!
-//! After a volume restore, the cluster ID, the terms and the indexes repeat. So each file records a [`PositionId`] outside of its encrypted
-//! contents: a log file in its name, and a base backup in its [positions file](crate::positions).
+//! After a volume restore, the cluster ID, the terms and the indexes repeat. So each file records a
+//! [`PositionId`] outside of its encrypted contents: a log file in its name, and a base backup in its
+//! [positions file](crate::positions).
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,8 @@ pub(crate) async fn identify(source: &mut impl Source, at: &Name) -> anyhow::Res
     Ok(PositionId { digest, batch: log_archive::last_batch(&entries, at.last)? })
 }
 
-/// The node's entries from a batch on. The entry before a batch has the same term, because each term begins with a blank entry.
+/// The node's entries from a batch on. The entry before a batch has the same term, because each term begins
+/// with a blank entry.
 async fn log_from(
     source: &mut impl Source,
     shard: usize,
@@ -72,7 +74,8 @@ pub(crate) async fn compare(source: &mut impl Source, at: Position) -> anyhow::R
     Ok(compare_log(source, at, batch).await?.unwrap_or(by_digest))
 }
 
-/// Checks that the node's log has `batch`, and no later one up to the position. `None` if it has purged these entries.
+/// Checks that the node's log has `batch`, and no later one up to the position. `None` if it has purged these
+/// entries.
 async fn compare_log(
     source: &mut impl Source,
     at: Position,
@@ -94,7 +97,8 @@ async fn compare_log(
     Ok(None)
 }
 
-/// The end of a log file. If its name has no identity, the contents supply one, unless they are encrypted or damaged.
+/// The end of a log file. If its name has no identity, the contents supply one, unless they are encrypted or
+/// damaged.
 fn end_of_log(store: &Store, name: &Name) -> Position {
     let read_last_batch = || {
         let mut contents = Vec::new();
@@ -122,7 +126,8 @@ pub(crate) struct ChainEnds {
     pub(crate) logs: BTreeMap<usize, (Name, End)>,
     /// The newest base backup.
     pub(crate) base: BTreeMap<usize, End>,
-    /// That backup and all log after it record their identities. Otherwise an earlier release may have joined two histories there.
+    /// That backup and all log after it record their identities. Otherwise an earlier release may have joined
+    /// two histories there.
     pub(crate) is_identified: bool,
 }
 
@@ -163,8 +168,9 @@ impl ChainEnds {
 /// Tells the operator that the chain `old` has a position of another history.
 pub(crate) fn describe_fork(old: &str, new: &str, at: Position) -> String {
     format!(
-        "the backups with the cluster ID {old} have writes that this cluster lacks (entry {} of shard {}), as after a volume restore. \
-         They are kept, and `quorate restore --cluster {old}` reads them. New backups have the ID {new}",
+        "the backups with the cluster ID {old} have writes that this cluster lacks (entry {} of shard {}), \
+         as after a volume restore. They are kept, and `quorate restore --cluster {old}` reads them. New \
+         backups have the ID {new}",
         at.index, at.shard
     )
 }

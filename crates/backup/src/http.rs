@@ -1,7 +1,7 @@
 //! The HTTP client for object stores and for the services that issue their credentials.
 //!
-//! The library's own client refuses the self-signed certificates that nodes accept, and follows a redirect to another host with the session
-//! token.
+//! The library's own client refuses the self-signed certificates that nodes accept, and follows a redirect to
+//! another host with the session token.
 
 use std::path::PathBuf;
 

@@ -1,9 +1,9 @@
-//! Backup and restore: `quorate backup`, `quorate restore`, `quorate recover`, and the continuous backups that a cluster takes of itself
-//! when `backup-to` is set.
+//! Backup and restore: `quorate backup`, `quorate restore`, `quorate recover`, and the continuous backups
+//! that a cluster takes of itself when `backup-to` is set.
 //!
-//! A backup location is a directory or an S3 bucket. It holds base backups (snapshots of all shards) and the archived Raft log after them.
-//! This crate writes and reads the location, and provides the commands. Point-in-time recovery and unsafe recovery themselves are in
-//! `crates/replica/src/recovery/`.
+//! A backup location is a directory or an S3 bucket. It holds base backups (snapshots of all shards) and the
+//! archived Raft log after them. This crate writes and reads the location, and provides the commands.
+//! Point-in-time recovery and unsafe recovery themselves are in `crates/replica/src/recovery/`.
 //!
 //! | module | contents |
 //! |---|---|
@@ -130,8 +130,8 @@ pub fn back_up_to(login: &Login, addr: &str, dir: &std::path::Path) -> anyhow::R
     Ok(())
 }
 
-/// Starts a new chain if the location has another history. Backups are ordered by index, so in the old chain a new one could pass for the
-/// oldest: a restore would ignore it, and `--keep` would remove it.
+/// Starts a new chain if the location has another history. Backups are ordered by index, so in the old chain
+/// a new one could pass for the oldest: a restore would ignore it, and `--keep` would remove it.
 async fn leave_foreign_chain(store: &Store, source: &mut impl Source) -> anyhow::Result<()> {
     let chain = source.cluster().await?;
     let listing = match Listing::read(store, Some(&chain)) {
@@ -150,8 +150,8 @@ async fn leave_foreign_chain(store: &Store, source: &mut impl Source) -> anyhow:
     }
     anyhow::ensure!(
         ends.find(Relation::Pending).is_none(),
-        "the node has not reached the end of the files in the location: try again, or use another node. After a volume restore, use an \
-         empty location"
+        "the node has not reached the end of the files in the location: try again, or use another node. \
+         After a volume restore, use an empty location"
     );
     Ok(())
 }
@@ -177,7 +177,8 @@ async fn save_base(
     Ok(saved)
 }
 
-/// Ships the log indefinitely, and switches to another node after an error. Returns the error only if nothing has succeeded yet.
+/// Ships the log indefinitely, and switches to another node after an error. Returns the error only if nothing
+/// has succeeded yet.
 fn follow(login: &Login, addr: String, saver: &Saver) -> anyhow::Result<Infallible> {
     let (mut nodes, mut last_error, mut has_worked) = (vec![addr], String::new(), false);
     let warned = RefCell::new(BackupStats::default().warnings);

@@ -1,11 +1,15 @@
 //! The contents of a backup location, derived from its file names.
 //!
-//! Besides the files that [`Name`] and [`crate::positions`] describe, a cluster has three kinds of metadata files:
+//! Besides the files that [`Name`] and [`crate::positions`] describe, a cluster has three kinds of metadata
+//! files:
 //!
-//! - The *head* file names the newest base backup and the newest log file of each shard, one per line. It distinguishes an incomplete
-//!   listing, or a location that has lost its newest files, from a cluster that has stopped writing. Its last line may be the [`Sizes`].
-//! - An empty [`KeyMarker`] file records the public keys that a base backup is encrypted for, which the age format does not reveal.
-//! - An empty *start* file names the base backup before which the log has expired. It distinguishes that from a loss of files.
+//! - The *head* file names the newest base backup and the newest log file of each shard, one per line. It
+//!   distinguishes an incomplete listing, or a location that has lost its newest files, from a cluster that
+//!   has stopped writing. Its last line may be the [`Sizes`].
+//! - An empty [`KeyMarker`] file records the public keys that a base backup is encrypted for, which the age
+//!   format does not reveal.
+//! - An empty *start* file names the base backup before which the log has expired. It distinguishes that from
+//!   a loss of files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, io};
@@ -18,7 +22,8 @@ use crate::store::Store;
 const HEAD: &str = ".head";
 const START: &str = ".start";
 const HEAD_BYTES_MAX: u64 = 1 << 20;
-/// The head file is read after the listing and may name a newer file. In that case the location is listed again, up to this many times.
+/// The head file is read after the listing and may name a newer file. In that case the location is listed
+/// again, up to this many times.
 const LIST_ATTEMPTS: usize = 3;
 
 /// `TIME.CLUSTER.LAST-TERM.FINGERPRINT.keys`. It is written before any file that is encrypted for these keys.
@@ -44,7 +49,8 @@ impl fmt::Display for KeyMarker {
     }
 }
 
-/// The line `sizes BASE BYTES LOG_BYTES`: the sizes of a base backup and of the log after it when the head file was written.
+/// The line `sizes BASE BYTES LOG_BYTES`: the sizes of a base backup and of the log after it when the head
+/// file was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Sizes {
     pub(crate) base: Name,
@@ -147,8 +153,8 @@ fn head_name(store: &Store, cluster: &str) -> String {
     store.hidden_name(&format!("{cluster}{HEAD}"))
 }
 
-/// Replaces the head file. A permission error is ignored: the credentials may forbid overwriting, and a stale head only detects fewer
-/// losses.
+/// Replaces the head file. A permission error is ignored: the credentials may forbid overwriting, and a stale
+/// head only detects fewer losses.
 pub(crate) fn write_head(store: &Store, newest: &[&Name], sizes: Option<Sizes>) -> anyhow::Result<()> {
     let sizes = sizes.map(|Sizes { base, bytes, log_bytes }| format!("sizes {base} {bytes} {log_bytes}"));
     let lines: Vec<String> = newest.iter().map(ToString::to_string).chain(sizes).collect();

@@ -87,14 +87,15 @@ pub fn open(env: &Env, from: &str, options: &ReadOptions) -> anyhow::Result<Reco
     }
 }
 
-/// After a volume restore, releases up to 0.2.0 added base backups with lower indexes to the same chain. A wrong clock looks the same.
+/// After a volume restore, releases up to 0.2.0 added base backups with lower indexes to the same chain. A
+/// wrong clock looks the same.
 fn warn_of_reversed_order(names: &[Name]) -> io::Result<()> {
     let backups = || names.iter().filter(|name| name.is_backup());
     match (backups().max(), backups().max_by_key(|name| &name.time)) {
         (Some(furthest), Some(latest)) if latest.time > furthest.time => writeln!(
             io::stderr(),
-            "quorate: {latest} was written after {furthest}, but has fewer entries, and so counts as older. If the cluster's volumes were \
-             restored between them, name the file that you want"
+            "quorate: {latest} was written after {furthest}, but has fewer entries, and so counts as older. \
+             If the cluster's volumes were restored between them, name the file that you want"
         ),
         _ => Ok(()),
     }
@@ -112,7 +113,8 @@ pub(crate) fn open_directories(env: &Env, first: &Path, more: &[PathBuf]) -> any
     Ok(StoredCopies::find(env, &dirs)?)
 }
 
-/// Returns the files of the only cluster that has a base backup, or of the cluster whose ID starts with `wanted`.
+/// Returns the files of the only cluster that has a base backup, or of the cluster whose ID starts with
+/// `wanted`.
 fn select_cluster(place: &str, mut names: Vec<Name>, wanted: Option<&str>) -> anyhow::Result<Vec<Name>> {
     let mut clusters = BTreeMap::<String, Vec<&Name>>::new();
     names.iter().for_each(|name| clusters.entry(name.cluster.clone()).or_default().push(name));

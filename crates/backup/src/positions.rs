@@ -1,5 +1,5 @@
-//! The positions file of a base backup, `TIME.CLUSTER.LAST-TERM.positions`. It identifies the history of that backup for a node that cannot
-//! decrypt it. Each shard has a line `INDEX TERM IDENTITY`.
+//! The positions file of a base backup, `TIME.CLUSTER.LAST-TERM.positions`. It identifies the history of that
+//! backup for a node that cannot decrypt it. Each shard has a line `INDEX TERM IDENTITY`.
 
 use quorate_replica::backup::log_archive::Name;
 use quorate_replica::backup::position::PositionId;

@@ -19,8 +19,8 @@ pub(crate) enum WarningKind {
 /// The state of the backups that this process ships.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackupStats {
-    /// Every write acknowledged before this Unix time in milliseconds can be restored. `None` if the current state cannot be restored, or
-    /// if another node ships the backups.
+    /// Every write acknowledged before this Unix time in milliseconds can be restored. `None` if the current
+    /// state cannot be restored, or if another node ships the backups.
     pub complete_ms: Option<u64>,
     /// The cluster ID of the chain that `complete_ms` refers to.
     pub chain: String,
@@ -42,7 +42,8 @@ pub struct BackupStats {
 }
 
 impl BackupStats {
-    /// Whether the location has so little space that the log expires sooner than `backup-window` says, or soon will.
+    /// Whether the location has so little space that the log expires sooner than `backup-window` says, or
+    /// soon will.
     #[must_use]
     pub fn is_short_of_space(&self) -> bool {
         self.warnings.contains_key(&WarningKind::Space)

@@ -1,4 +1,5 @@
-//! `quorate recover`: inspects the data directory of a stopped node, and runs unsafe recovery after the permanent loss of a majority.
+//! `quorate recover`: inspects the data directory of a stopped node, and runs unsafe recovery after the
+//! permanent loss of a majority.
 
 mod spread;
 
@@ -39,7 +40,8 @@ fn forget_removal(data_dir: &Path) -> io::Result<()> {
     fs::File::open(data_dir)?.sync_all()
 }
 
-/// Runs `quorate recover`. Prints a report or, with `--accept-loss`, turns the directory into a new single-voter cluster.
+/// Runs `quorate recover`. Prints a report or, with `--accept-loss`, turns the directory into a new
+/// single-voter cluster.
 pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
     let env = real::env().context("cannot start the disk threads")?;
     if !command.more.is_empty() || command.into.is_some() {
@@ -123,7 +125,8 @@ pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
 /// The cluster that the new one replaces, and a sentence on what happens to the old nodes.
 fn find_predecessor(env: &Env, command: &cli::Recover) -> anyhow::Result<(Option<Predecessor>, String)> {
     if command.separate {
-        let fate = "It is a separate database. Nodes of the old cluster keep serving. It takes no backups until you set backup-to again.";
+        let fate = "It is a separate database. Nodes of the old cluster keep serving. It takes no backups \
+                    until you set backup-to again.";
         return Ok((Some(Predecessor::kept_running()), fate.to_owned()));
     }
     let succession = if command.replace {
@@ -134,12 +137,14 @@ fn find_predecessor(env: &Env, command: &cli::Recover) -> anyhow::Result<(Option
     };
     let fate = match &succession {
         Succession::Replaces(_) => {
-            "Nodes of the old cluster stop at their first contact with the new one. Keep clients away from them until then.".to_owned()
+            "Nodes of the old cluster stop at their first contact with the new one. Keep clients away from \
+             them until then."
+                .to_owned()
         }
         Succession::Separate(why) => format!(
-            "It is a separate database, because {why}. Nodes of the old cluster keep serving. To stop them, repeat the command with \
-             --replace, and start the node at the address of an old member. To keep it out of their backup location, repeat it with \
-             --separate."
+            "It is a separate database, because {why}. Nodes of the old cluster keep serving. To stop them, \
+             repeat the command with --replace, and start the node at the address of an old member. To keep \
+             it out of their backup location, repeat it with --separate."
         ),
     };
     Ok((succession.predecessor(), fate))
@@ -196,7 +201,8 @@ fn loss_reasons(found: &Inspection) -> Vec<String> {
     let all = [
         (
             d.unsynced,
-            "the machine crashed under appendfsync everysec: about one second of writes before the crash may be lost",
+            "the machine crashed under appendfsync everysec: about one second of writes before the crash may \
+             be lost",
         ),
         (d.torn, "the last group of entries is incomplete after a crash, or log/watermark is lost"),
         (d.vote, "the last vote cannot be read"),
@@ -270,7 +276,8 @@ fn keys(half: &PartialTransaction) -> Vec<String> {
     half.keys.iter().map(|key| key.escape_ascii().to_string()).collect()
 }
 
-/// Describes how much of each shard's log is kept, and which cross-shard transactions may be partially applied.
+/// Describes how much of each shard's log is kept, and which cross-shard transactions may be partially
+/// applied.
 fn describe_shards(ends: &ConsistentCut) -> String {
     let mut text = String::new();
     for (shard, end) in ends.shards.iter().enumerate() {
@@ -333,13 +340,13 @@ fn describe_directory(found: &Inspection) -> String {
 
 fn describe_possible_loss(found: &Inspection) -> String {
     let mut text = format!(
-        "What may be missing here: every write that the other voters acknowledged after index {} (term {}). This directory has no \
-         record of such writes.",
+        "What may be missing here: every write that the other voters acknowledged after index {} (term {}). \
+         This directory has no record of such writes.",
         found.last.1, found.last.0
     );
     if found.doubts.unsynced {
-        text += " With appendfsync everysec, writes that this node acknowledged in about the last second before its machine crashed may be \
-         missing too.";
+        text += " With appendfsync everysec, writes that this node acknowledged in about the last second \
+                 before its machine crashed may be missing too.";
     }
     if found.damage.is_some() {
         text += " The log is damaged: the entries after the damage cannot be used.";
@@ -354,30 +361,32 @@ fn advice(found: &Inspection, command: &cli::Recover) -> String {
     if found.members.len() == 1 {
         return text
             + &format!(
-                "- This node is the only member, so this directory is the only copy. If the node starts, it needs no recovery.\n\
-                 - Otherwise restore a backup into a new directory, or continue with what this one has: `quorate recover --data-dir \
-                 {dir} --accept-loss --node-id {}`.",
+                "- This node is the only member, so this directory is the only copy. If the node starts, it \
+                 needs no recovery.\n\
+                 - Otherwise restore a backup into a new directory, or continue with what this one has: \
+                 `quorate recover --data-dir {dir} --accept-loss --node-id {}`.",
                 found.node_id
             );
     }
     if found.damage.is_some() {
         text += &format!(
-            "- If `quorate status` shows that other nodes are ready, do not use this directory: run QUORATE NODE REMOVE {} on one of \
-             them, and start this node with --join on a new directory.\n",
+            "- If `quorate status` shows that other nodes are ready, do not use this directory: run QUORATE \
+             NODE REMOVE {} on one of them, and start this node with --join on a new directory.\n",
             found.node_id
         );
     }
     if found.members.values().any(|member| member.role == quorate_replica::Role::Witness) {
-        text += "- A witness may have later writes, which this command cannot use. If one survives, start it and this node, and see \
-                 QUORATE RECOVER.\n";
+        text += "- A witness may have later writes, which this command cannot use. If one survives, start it \
+                 and this node, and see QUORATE RECOVER.\n";
     }
     text += &format!(
-        "- Bring the other voters back first, with their data directories. {} of {voters} are enough, and nothing is lost. All \
-         of them are needed if a majority may have lost log entries (log UNSURE).\n\
-         - Only if that is impossible: run `quorate recover` on every surviving directory, and choose the one with the \
-         highest last entry: compare the term first, then the index.\n\
-         - On that directory only, run `quorate recover --data-dir {dir} --accept-loss --node-id {}`. The node becomes the only \
-         voter of a new cluster with this data. The other nodes --join it on new directories. Keep their old ones, which may have later writes.",
+        "- Bring the other voters back first, with their data directories. {} of {voters} are enough, and \
+         nothing is lost. All of them are needed if a majority may have lost log entries (log UNSURE).\n\
+         - Only if that is impossible: run `quorate recover` on every surviving directory, and choose the \
+         one with the highest last entry: compare the term first, then the index.\n\
+         - On that directory only, run `quorate recover --data-dir {dir} --accept-loss --node-id {}`. The \
+         node becomes the only voter of a new cluster with this data. The other nodes --join it on new \
+         directories. Keep their old ones, which may have later writes.",
         voters / 2 + 1,
         found.node_id
     );
@@ -392,9 +401,10 @@ fn describe_result(found: &Inspection, new: &NewCluster, command: &cli::Recover)
     }
     let _ = write!(
         text,
-        "Node {} is the only voter of the new cluster {:016x} (it was {:016x}), with everything up to index {}.\n\
-         Start it with `quorate server --data-dir {}` and its own --listen. Other nodes --join it with empty data directories; old \
-         directories are refused.",
+        "Node {} is the only voter of the new cluster {:016x} (it was {:016x}), with everything up to index \
+         {}.\n\
+         Start it with `quorate server --data-dir {}` and its own --listen. Other nodes --join it with empty \
+         data directories; old directories are refused.",
         new.node_id,
         new.cluster,
         found.cluster,

@@ -1,8 +1,9 @@
 //! The log that each node retains for backups.
 //!
-//! The shipping node can fail before it has written all entries, and its successor then needs them. It may also lag, and read a shard
-//! from other nodes. So it announces how far the log is shipped, and every node retains the rest. Every node also retains the entries of the
-//! last minute, because it may have heard nothing yet, and cluster versions below 9 have no announcements.
+//! The shipping node can fail before it has written all entries, and its successor then needs them. It may
+//! also lag, and read a shard from other nodes. So it announces how far the log is shipped, and every node
+//! retains the rest. Every node also retains the entries of the last minute, because it may have heard
+//! nothing yet, and cluster versions below 9 have no announcements.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,8 +20,9 @@ const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct Announcer(Option<(Vec<Option<u64>>, Instant)>);
 
 impl Announcer {
-    /// Returns the last shipped entry of each shard. `own` is `Some` on the shipping node, which then announces the result. Its list is
-    /// empty until it has read the location, and it then repeats what its predecessor has announced.
+    /// Returns the last shipped entry of each shard. `own` is `Some` on the shipping node, which then
+    /// announces the result. Its list is empty until it has read the location, and it then repeats what its
+    /// predecessor has announced.
     pub(crate) fn shipped(&mut self, replicas: &[Replica], own: Option<&[Option<u64>]>) -> Vec<Option<u64>> {
         let first = replicas[0].consensus();
         if !first.shares_unshipped_log() {
@@ -51,8 +53,8 @@ impl Announcer {
 pub(crate) struct Retention(VecDeque<(Instant, Vec<u64>)>);
 
 impl Retention {
-    /// Records the applied indexes, and returns for each shard the index after which the log must be retained. `shipped` has the last
-    /// shipped entry of each shard, if this node knows it.
+    /// Records the applied indexes, and returns for each shard the index after which the log must be
+    /// retained. `shipped` has the last shipped entry of each shard, if this node knows it.
     pub(crate) fn advance(&mut self, now: Instant, applied: Vec<u64>, shipped: &[Option<u64>]) -> Vec<u64> {
         let is_old = |(at, _): &&(Instant, _)| now.duration_since(*at) >= RETENTION_PERIOD;
         let shards = 0..applied.len();

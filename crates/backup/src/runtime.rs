@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use quorate_env::{clock, timeout};
 
-/// A simulated run lasts for a minute or so. Its long intervals are shorter by this factor, so that it has many of them.
+/// A simulated run lasts for a minute or so. Its long intervals are shorter by this factor, so that it has
+/// many of them.
 const SIMULATED_SPEEDUP: u32 = 10;
 
 struct Unpark(Thread);
@@ -22,7 +23,8 @@ impl Wake for Unpark {
     }
 }
 
-/// Runs a future on this thread. Tokio cannot do that here, because the S3 client blocks on a runtime of its own.
+/// Runs a future on this thread. Tokio cannot do that here, because the S3 client blocks on a runtime of its
+/// own.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut future = pin!(future);
@@ -67,7 +69,8 @@ impl<'scope> Runtime<'scope, '_> {
         thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, || block_on(work())).map(Job::Thread)
     }
 
-    /// Waits for `duration`. A thread returns early when it is unparked, and a simulated task when `job` ends.
+    /// Waits for `duration`. A thread returns early when it is unparked, and a simulated task when `job`
+    /// ends.
     pub(crate) async fn wait<T>(self, duration: Duration, job: Option<&mut Job<'_, T>>) {
         match (self, job) {
             (Self::Threads(_), _) => thread::park_timeout(duration),

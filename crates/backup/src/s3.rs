@@ -1,4 +1,5 @@
-//! The configuration of the S3 client: endpoint, credentials and options, from the `AWS_…` environment variables.
+//! The configuration of the S3 client: endpoint, credentials and options, from the `AWS_…` environment
+//! variables.
 
 use std::env;
 use std::time::Duration;
@@ -14,9 +15,11 @@ use crate::http::Connector;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRIES: u32 = 5;
-/// The minimum and maximum backoff. Some stores accept only one write per second to an object, so no retry comes sooner.
+/// The minimum and maximum backoff. Some stores accept only one write per second to an object, so no retry
+/// comes sooner.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(1100), Duration::from_secs(2));
-/// The variables that are passed on to the library. Its other options are not, because some of them disable verification.
+/// The variables that are passed on to the library. Its other options are not, because some of them disable
+/// verification.
 const OPTIONS: [&str; 7] = [
     "AWS_CHECKSUM_ALGORITHM",
     "AWS_VIRTUAL_HOSTED_STYLE_REQUEST",
@@ -27,7 +30,8 @@ const OPTIONS: [&str; 7] = [
     "AWS_SSE_BUCKET_KEY_ENABLED",
 ];
 
-/// The source of the S3 credentials. The operator selects it, so that the library never falls back to the instance metadata service.
+/// The source of the S3 credentials. The operator selects it, so that the library never falls back to the
+/// instance metadata service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum Credentials {
     /// AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
@@ -69,7 +73,8 @@ pub(crate) fn builder(
             ..BackoffConfig::default()
         },
         max_retries: RETRIES as usize,
-        // The library measures this from the first attempt. With a shorter limit, a request that timed out would not be retried.
+        // The library measures this from the first attempt. With a shorter limit, a request that timed out
+        // would not be retried.
         retry_timeout: REQUEST_TIMEOUT * RETRIES,
     };
     let mut builder = AmazonS3Builder::new()
@@ -105,7 +110,8 @@ pub(crate) fn builder(
         .fold(builder, |builder, (key, value)| builder.with_config(key, value)))
 }
 
-/// Where a web identity is exchanged for keys. `None` means Amazon's service, which must not get the token for another store.
+/// Where a web identity is exchanged for keys. `None` means Amazon's service, which must not get the token
+/// for another store.
 fn sts_endpoint(env_var: &dyn Fn(&[&str]) -> Option<String>) -> anyhow::Result<Option<String>> {
     let is_amazon = |url: &String| {
         let domains = [
@@ -127,12 +133,14 @@ fn sts_endpoint(env_var: &dyn Fn(&[&str]) -> Option<String>) -> anyhow::Result<O
         .or_else(|| of_store("AWS_ENDPOINT_URL_S3"));
     ensure!(
         endpoint.as_ref().is_none_or(|url| url.to_ascii_lowercase().starts_with("https://")),
-        "a web identity token is sent only over HTTPS: set AWS_ENDPOINT_URL_STS to the https:// address of the token service"
+        "a web identity token is sent only over HTTPS: set AWS_ENDPOINT_URL_STS to the https:// address of \
+         the token service"
     );
     Ok(endpoint)
 }
 
-/// Returns the settings for one source of credentials. The library chooses the source by which settings are present.
+/// Returns the settings for one source of credentials. The library chooses the source by which settings are
+/// present.
 fn credential_settings(
     credentials: Credentials,
     env_var: &dyn Fn(&[&str]) -> Option<String>,
@@ -145,8 +153,8 @@ fn credential_settings(
                 get(Key::SecretAccessKey, "AWS_SECRET_ACCESS_KEY"),
             ],
             vec![get(Key::Token, "AWS_SESSION_TOKEN")],
-            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or select a role with backup-credentials \
-             (--credentials)",
+            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY in the environment, or select a role with \
+             backup-credentials (--credentials)",
         ),
         Credentials::WebIdentity => (
             vec![
@@ -168,8 +176,8 @@ fn credential_settings(
                 relative => vec![relative],
             },
             Vec::new(),
-            "a container role needs AWS_CONTAINER_CREDENTIALS_RELATIVE_URI, or AWS_CONTAINER_CREDENTIALS_FULL_URI and \
-             AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
+            "a container role needs AWS_CONTAINER_CREDENTIALS_RELATIVE_URI, or \
+             AWS_CONTAINER_CREDENTIALS_FULL_URI and AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
         ),
         Credentials::Instance => {
             let endpoint = get(Key::MetadataEndpoint, "AWS_EC2_METADATA_SERVICE_ENDPOINT");

@@ -97,7 +97,8 @@ impl Saver {
         }
         check.finish()?;
         if positions.len() > 1 && stamp(wall_ms()) == name.time {
-            // While shard 0 is idle, the name of the next base backup differs only in its time. Wait for the next second.
+            // While shard 0 is idle, the name of the next base backup differs only in its time. Wait for the
+            // next second.
             sleep(Duration::from_millis(1000 - wall_ms() % 1000)).await;
         }
         let file = file.finish().with_context(|| self.cannot_write(&name))?;

@@ -1,8 +1,8 @@
 //! Continuous backups that the cluster ships to the location in the parameter `backup-to`.
 //!
-//! One node ships them, preferably a follower. Every node applies the same rule to the member list, so no election is needed. If two nodes
-//! ship for a moment, they write overlapping files of the same log, which is harmless. A successor resumes where the files in the location
-//! end.
+//! One node ships them, preferably a follower. Every node applies the same rule to the member list, so no
+//! election is needed. If two nodes ship for a moment, they write overlapping files of the same log, which is
+//! harmless. A successor resumes where the files in the location end.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -89,7 +89,8 @@ pub async fn run_schedule(schedule: Schedule, node: Rc<Node>) {
     serve_requests(node, incoming).await;
 }
 
-/// Like [`run_schedule`], on the event loop of a simulated node. While `backup-to` is set, the files go to `location`.
+/// Like [`run_schedule`], on the event loop of a simulated node. While `backup-to` is set, the files go to
+/// `location`.
 pub async fn run_simulated_schedule(schedule: Schedule, node: Rc<Node>, location: MemoryStore) {
     let (source, incoming) = schedule.connect(&node);
     spawn_local(schedule.run(source, Some(location)));
@@ -203,7 +204,8 @@ impl Schedule {
         )
     }
 
-    /// Updates the status and the log retention. Runs on the event loop, so that it continues while a request to the store hangs.
+    /// Updates the status and the log retention. Runs on the event loop, so that it continues while a request
+    /// to the store hangs.
     async fn update_status(self, node: Rc<Node>, requested: Arc<AtomicU64>) {
         let (mut retention, mut announcer) = (Retention::default(), Announcer::default());
         loop {
@@ -279,7 +281,8 @@ impl Schedule {
         }
     }
 
-    /// Whether this node ships the backups. That is the follower with the lowest ID that is up and not drained, or else the leader.
+    /// Whether this node ships the backups. That is the follower with the lowest ID that is up and not
+    /// drained, or else the leader.
     fn is_shipping_node(&self) -> bool {
         let (me, leader) = (self.cluster.node_id(), self.cluster.view().leader);
         let is_fit = |seen: &&MemberLiveness| {

@@ -1,4 +1,5 @@
-//! Ships the log of a cluster continuously, and keeps the [chain](crate::chain) in the backup location restorable.
+//! Ships the log of a cluster continuously, and keeps the [chain](crate::chain) in the backup location
+//! restorable.
 //!
 //! Base backups and checks of the location run on their own threads, so that neither delays log shipping.
 
@@ -34,17 +35,21 @@ const FLUSH_BYTES: usize = 16 << 20;
 const BACKLOG_BYTES: usize = 512 << 10;
 /// How long to wait before polling for new entries.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum interval between writes of the head file. Some stores accept only one write per second to an object.
+/// The minimum interval between writes of the head file. Some stores accept only one write per second to an
+/// object.
 const HEAD_INTERVAL: Duration = Duration::from_millis(1100);
-/// The interval between checks grows with the number of files: a store lists 1,000 per request, and may charge for each request.
+/// The interval between checks grows with the number of files: a store lists 1,000 per request, and may
+/// charge for each request.
 const CHECK_TIME_PER_FILE: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(900));
-/// The minimum and maximum delay after a failed base backup. The delay doubles, because each attempt costs a snapshot.
+/// The minimum and maximum delay after a failed base backup. The delay doubles, because each attempt costs a
+/// snapshot.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
 /// How long a node may lag behind the files in the location before that counts as a failure.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Ships the log while `keep_running` returns true. A failed base backup is retried if `retries` is set, and is an error otherwise.
+/// Ships the log while `keep_running` returns true. A failed base backup is retried if `retries` is set, and
+/// is an error otherwise.
 pub(crate) async fn follow(
     saver: &Saver,
     source: &mut impl Source,
@@ -116,7 +121,8 @@ struct Shipper<'scope, 'env> {
     largest_base_bytes: u64,
     /// The current state cannot be restored until a new base backup is published.
     needs_base: bool,
-    /// The time of the first base backup of a chain, until the shipped log reaches it. An earlier time cannot be restored.
+    /// The time of the first base backup of a chain, until the shipped log reaches it. An earlier time cannot
+    /// be restored.
     earliest_ms: u64,
     /// Log shipping is paused until the next base backup has started and written its key marker.
     is_paused: bool,
@@ -223,7 +229,8 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
         Ok(source.cluster().await? != self.cluster)
     }
 
-    /// Checks a listing for the files that a restore needs, and requests a new base backup if the chain is broken.
+    /// Checks a listing for the files that a restore needs, and requests a new base backup if the chain is
+    /// broken.
     fn check_listing(&mut self, mut listing: Listing, written: &[u64]) {
         let (least, most) = CHECK_INTERVAL;
         let interval = (CHECK_TIME_PER_FILE * listing.files.len() as u32).clamp(least, most);
@@ -464,8 +471,8 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             if self.has_left_chain(source).await? {
                 return Ok(false);
             }
-            // The log may come from other nodes, which can be reverted while this process runs. The next attempt leaves the chain.
-            // Comparing the batch too would read the log twice.
+            // The log may come from other nodes, which can be reverted while this process runs. The next
+            // attempt leaves the chain. Comparing the batch too would read the log twice.
             let by_digest = Position { id: PositionId { batch: None, ..from.id }, ..from };
             ensure!(
                 compare(source, by_digest).await? != Relation::Foreign,
@@ -494,7 +501,8 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
         Ok(entries.len() >= BACKLOG_BYTES)
     }
 
-    /// Handles a node that has compacted away the entries after `last`. Shipping resumes at a later base backup, or at a new one.
+    /// Handles a node that has compacted away the entries after `last`. Shipping resumes at a later base
+    /// backup, or at a new one.
     async fn skip_to_base(
         &mut self,
         source: &mut impl Source,

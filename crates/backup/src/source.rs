@@ -1,4 +1,5 @@
-//! The node that backups are read from. The remote implementation is here; the one for the local node is in `schedule`.
+//! The node that backups are read from. The remote implementation is here; the one for the local node is in
+//! `schedule`.
 
 use std::io;
 use std::time::Duration;
@@ -37,7 +38,8 @@ pub(crate) trait Source {
     async fn shards(&mut self) -> anyhow::Result<usize>;
     /// Returns a handle with which another thread can take a snapshot.
     fn snapshot(&self) -> Self::Snapshot;
-    /// The index in shard 0 at which an operator requested a base backup. Only a backup past this index satisfies the request.
+    /// The index in shard 0 at which an operator requested a base backup. Only a backup past this index
+    /// satisfies the request.
     fn base_requested_at(&self) -> Option<u64> {
         None
     }
@@ -45,15 +47,18 @@ pub(crate) trait Source {
     fn may_stop(&self) -> bool {
         false
     }
-    /// The node has every write acknowledged before this Unix time in milliseconds. A follower may lag behind.
+    /// The node has every write acknowledged before this Unix time in milliseconds. A follower may lag
+    /// behind.
     fn caught_up_ms(&mut self, _shard: usize) -> u64 {
         0
     }
-    /// Whether the retention policy of the shipper is known to be current. A node that was cut off may have missed a change.
+    /// Whether the retention policy of the shipper is known to be current. A node that was cut off may have
+    /// missed a change.
     fn has_current_policy(&self) -> bool {
         true
     }
-    /// Returns the next entries after `index` of `term`, possibly none. `None` if the node's log does not continue from there.
+    /// Returns the next entries after `index` of `term`, possibly none. `None` if the node's log does not
+    /// continue from there.
     async fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>>;
 }
 
@@ -95,7 +100,8 @@ impl Source for RemoteSource<'_> {
 
     async fn leave_chain(&mut self, chain: &str) -> anyhow::Result<()> {
         self.connection.expect(&["QUORATE", "BACKUP", "FORK", chain]).context(
-            "the location has backups of another history, and the node cannot start a new chain: use an empty location",
+            "the location has backups of another history, and the node cannot start a new chain: use an \
+             empty location",
         )?;
         Ok(())
     }

@@ -31,7 +31,8 @@ pub(crate) enum Store {
 pub fn check_location(location: &str) -> anyhow::Result<()> {
     ensure!(
         crate::bucket::parse(location)?.is_some() || !location.contains("://"),
-        "a backup location is a directory or s3://BUCKET/PREFIX. For a store other than Amazon S3, set AWS_ENDPOINT_URL"
+        "a backup location is a directory or s3://BUCKET/PREFIX. For a store other than Amazon S3, set \
+         AWS_ENDPOINT_URL"
     );
     Ok(())
 }

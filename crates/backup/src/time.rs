@@ -10,7 +10,8 @@ const FORMS: &str = "expected a time such as '2026-12-18 10:15:30' (UTC), 2026-1
 /// Accepted formats outside RFC 3339: without leading zeros, and as in the names of backup files.
 const OTHER_FORMS: [&str; 3] = ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%d-%H-%M-%S"];
 
-/// Returns Unix time in milliseconds. A time without a zone is in UTC; a relative time counts back from `now_ms`.
+/// Returns Unix time in milliseconds. A time without a zone is in UTC; a relative time counts back from
+/// `now_ms`.
 pub(crate) fn parse(text: &str, now_ms: u64) -> Result<u64, String> {
     let text = text.trim();
     let time = match text.starts_with('-') || text.ends_with(" ago") {

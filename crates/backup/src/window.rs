@@ -12,9 +12,11 @@ const STAMP_PRECISION_MS: u64 = 1000;
 /// What the last check has found in the backup location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestorableWindow {
-    /// Every moment from this Unix time in milliseconds up to [`BackupStats::complete_ms`](crate::BackupStats) can be restored.
+    /// Every moment from this Unix time in milliseconds up to
+    /// [`BackupStats::complete_ms`](crate::BackupStats) can be restored.
     pub since_ms: u64,
-    /// When the oldest base backup was taken. Before `since_ms`, only the states of base backups may be restorable.
+    /// When the oldest base backup was taken. Before `since_ms`, only the states of base backups may be
+    /// restorable.
     pub oldest_ms: u64,
     /// When the newest base backup was taken.
     pub newest_base_ms: u64,

@@ -28,8 +28,9 @@ pub fn first_message(bytes: &[u8], limit: usize) -> io::Result<Option<&[u8]>> {
     }
 }
 
-/// Extracts the caller's and the callee's node IDs from the first bytes of a connection, for a proxy between nodes. Returns `None` if more
-/// bytes are needed. A node without an ID calls as 0. Fails if this is not a cluster bus connection.
+/// Extracts the caller's and the callee's node IDs from the first bytes of a connection, for a proxy between
+/// nodes. Returns `None` if more bytes are needed. A node without an ID calls as 0. Fails if this is not a
+/// cluster bus connection.
 pub fn caller(bytes: &[u8]) -> io::Result<Option<(u64, u64)>> {
     let Some(message) = first_message(bytes, HANDSHAKE_BYTES_MAX)? else { return Ok(None) };
     match postcard::from_bytes::<(u64, u16, u64, u64, u64)>(message) {

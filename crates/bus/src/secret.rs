@@ -1,5 +1,5 @@
-//! The cluster secret. A peer must prove that it knows the secret before it may use the cluster bus. The secret
-//! never leaves the node and never appears in a report.
+//! The cluster secret. A peer must prove that it knows the secret before it may use the cluster bus. The
+//! secret never leaves the node and never appears in a report.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -102,12 +102,14 @@ impl Secret {
     pub fn repair_advice(dir: &Path) -> String {
         let path = Self::path(dir);
         format!(
-            "Copy {FILE} from the data directory of another member, remove {}, and start this node with --cluster-secret-file COPY",
+            "Copy {FILE} from the data directory of another member, remove {}, and start this node with \
+             --cluster-secret-file COPY",
             path.display()
         )
     }
 
-    /// Durably writes the secret to a data directory. Like every file that `env` creates, only the owner can read it. Blocks.
+    /// Durably writes the secret to a data directory. Like every file that `env` creates, only the owner can
+    /// read it. Blocks.
     pub fn store(&self, env: &Env, dir: &Path) -> io::Result<()> {
         replace_file(env, &Self::path(dir), self.to_file())
     }
@@ -117,7 +119,8 @@ impl Secret {
         crc32c::crc32c(&self.0)
     }
 
-    /// Derives the secret for one connection. With TLS it is bound to the session, so a man in the middle cannot relay a proof.
+    /// Derives the secret for one connection. With TLS it is bound to the session, so a man in the middle
+    /// cannot relay a proof.
     pub fn bound_to(&self, stream: &Stream) -> Self {
         let Some(secured) = stream.tls_peer() else { return self.clone() };
         let mut hash = self.hmac();

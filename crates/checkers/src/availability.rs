@@ -16,8 +16,8 @@ pub struct Availability {
 }
 
 impl Availability {
-    /// Measures the period from `from` to `to`. `times` are the sorted times of the acknowledgements. A gap between two of them counts as a
-    /// pause if it is longer than `threshold`.
+    /// Measures the period from `from` to `to`. `times` are the sorted times of the acknowledgements. A gap
+    /// between two of them counts as a pause if it is longer than `threshold`.
     #[must_use]
     pub fn measure(times: &[Duration], from: Duration, to: Duration, threshold: Duration) -> Self {
         let inside = times.iter().copied().filter(|time| (from..to).contains(time));

@@ -1,7 +1,8 @@
 //! The bank test (`linearizable`: strict serializability of MULTI/EXEC with WATCH).
 //!
-//! Each transfer writes two balances, and appends its number to a journal in the same transaction. Many transfers first read both balances
-//! under WATCH. The journal thus records the commit order, and replaying it must reproduce every balance that a client read.
+//! Each transfer writes two balances, and appends its number to a journal in the same transaction. Many
+//! transfers first read both balances under WATCH. The journal thus records the commit order, and replaying
+//! it must reproduce every balance that a client read.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

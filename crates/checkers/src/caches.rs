@@ -1,7 +1,8 @@
 //! Client-side caching with invalidation messages (`fresh-caches`).
 //!
-//! Each change of a tested key increments one shared counter in the same log entry, and writes the new count as the value. A value thus
-//! identifies a state: a client that has read 70 from any key has seen a state with all changes up to number 70.
+//! Each change of a tested key increments one shared counter in the same log entry, and writes the new count
+//! as the value. A value thus identifies a state: a client that has read 70 from any key has seen a state
+//! with all changes up to number 70.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,14 +20,15 @@ pub struct CachedValue {
     pub value: Option<u64>,
     /// The value was read from a state that includes all changes up to this one.
     pub since: u64,
-    /// The newest change that the connection revealed while the value was cached. The client must have received the invalidations for all
-    /// changes up to this one.
+    /// The newest change that the connection revealed while the value was cached. The client must have
+    /// received the invalidations for all changes up to this one.
     pub upto: u64,
     /// When the client saw that change.
     pub at: Duration,
 }
 
-/// The changes of each key that are known to have taken effect, with the resulting value. `None` stands for a deletion.
+/// The changes of each key that are known to have taken effect, with the resulting value. `None` stands for a
+/// deletion.
 pub type Changes = BTreeMap<String, BTreeMap<u64, Option<u64>>>;
 
 /// Checks that no client kept a cached value after it had seen a state in which that value was replaced.
@@ -40,7 +42,8 @@ pub fn check_cached(cached: &[CachedValue], changes: &Changes) -> Result<(), Vio
         let newer = behind.and_then(|mut behind| behind.find(|(_, left)| **left != one.value));
         if let Some((newer, _)) = newer {
             let what = format!(
-                "change {newer} had replaced this cached value, and the client had seen that change or a later one: {one:?}"
+                "change {newer} had replaced this cached value, and the client had seen that change or a \
+                 later one: {one:?}"
             );
             return Err(Violation::new(Promise::FreshCaches, what));
         }

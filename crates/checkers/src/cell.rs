@@ -1,5 +1,5 @@
-//! Linearizability of cells: set members, hash fields and bits. Every write, removal and read of a cell returns something about its
-//! previous state.
+//! Linearizability of cells: set members, hash fields and bits. Every write, removal and read of a cell
+//! returns something about its previous state.
 
 use std::time::Duration;
 
@@ -69,7 +69,8 @@ impl CellOp {
     }
 }
 
-/// Checks that the operations on a cell with the value `initial` are linearizable. The error shows how far the search got.
+/// Checks that the operations on a cell with the value `initial` are linearizable. The error shows how far
+/// the search got.
 pub fn check_cell(initial: Option<u64>, ops: &[CellOp]) -> Result<(), String> {
     let mut ops: Vec<CellOp> =
         ops.iter().filter(|op| op.end.is_some() || op.action != CellAction::Read).copied().collect();

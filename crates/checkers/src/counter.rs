@@ -16,8 +16,8 @@ pub struct CounterOp {
     pub value: u64,
 }
 
-/// Checks that no two increments returned the same value, and that no operation returned an older value than one that completed before it
-/// started.
+/// Checks that no two increments returned the same value, and that no operation returned an older value than
+/// one that completed before it started.
 pub fn check_counter(ops: &[CounterOp]) -> Result<(), String> {
     let mut increments: BTreeMap<u64, &CounterOp> = BTreeMap::new();
     for op in ops.iter().filter(|op| op.increments) {

@@ -1,4 +1,5 @@
-//! Keys that are written once with a TTL (`linearizable`). The client knows the expiry time only as an interval.
+//! Keys that are written once with a TTL (`linearizable`). The client knows the expiry time only as an
+//! interval.
 
 use std::time::Duration;
 
@@ -28,8 +29,8 @@ pub struct ExpiringRead {
     pub found: bool,
 }
 
-/// Checks that the key existed until its TTL ran out, was gone afterwards, and never reappeared. `drift` is the tolerated clock difference
-/// over its lifetime.
+/// Checks that the key existed until its TTL ran out, was gone afterwards, and never reappeared. `drift` is
+/// the tolerated clock difference over its lifetime.
 pub fn check_expiry(write: ExpiringWrite, reads: &[ExpiringRead], drift: Duration) -> Result<(), String> {
     if write.outcome == OpOutcome::Refused {
         let seen = reads.iter().find(|read| read.found);

@@ -1,5 +1,5 @@
-//! Consumer groups of a stream (`no-lost-ack`, `linearizable`). Each entry is delivered to one consumer, belongs to it until another one
-//! claims it, and is pending until it is acknowledged.
+//! Consumer groups of a stream (`no-lost-ack`, `linearizable`). Each entry is delivered to one consumer,
+//! belongs to it until another one claims it, and is pending until it is acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -169,7 +169,8 @@ fn check_entry(
     if !takers().any(|op| consumer(op) == Some(owner)) && !maybe_received.contains(&owner) {
         return linearizable("it is pending at a consumer that never received it");
     }
-    // The last consumer known to have received the entry must own it, unless the owner had an operation with an unknown outcome.
+    // The last consumer known to have received the entry must own it, unless the owner had an operation with
+    // an unknown outcome.
     let last = takers().find(|op| takers().all(|other| std::ptr::eq(*op, other) || other.end < op.begin));
     match last {
         Some(op) if consumer(op) != Some(owner) && !maybe_received.contains(&owner) => {

@@ -11,7 +11,8 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// Records that a node claims to be the leader in a term. Fails if another node has claimed the same term.
+    /// Records that a node claims to be the leader in a term. Fails if another node has claimed the same
+    /// term.
     pub fn claim(&mut self, term: u64, node: u64) -> Result<(), Violation> {
         let leader = *self.by_term.entry(term).or_insert(node);
         if leader == node {

@@ -1,8 +1,9 @@
 //! Consistency checkers for client histories, shared by the simulator and `quorate torture`.
 //!
-//! Each checker takes the operations of clients, with their replies and with invocation and completion times from one clock. It reports a
-//! [`Violation`] if no correct execution can explain them. An operation that never completed, or that failed with UNKNOWN, may take effect
-//! at any time after its invocation, or never. The names in brackets are those of each [`Promise`].
+//! Each checker takes the operations of clients, with their replies and with invocation and completion times
+//! from one clock. It reports a [`Violation`] if no correct execution can explain them. An operation that
+//! never completed, or that failed with UNKNOWN, may take effect at any time after its invocation, or never.
+//! The names in brackets are those of each [`Promise`].
 //!
 //! | module | checker | checks |
 //! |---|---|---|

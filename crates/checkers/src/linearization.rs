@@ -8,13 +8,14 @@ use std::time::Duration;
 pub(crate) trait Timed: Debug {
     /// When the operation was invoked.
     fn begin(&self) -> Duration;
-    /// When the reply arrived. `None` if the outcome is unknown: the operation may take effect at any later time, or never.
+    /// When the reply arrived. `None` if the outcome is unknown: the operation may take effect at any later
+    /// time, or never.
     fn end(&self) -> Option<Duration>;
 }
 
-/// Searches for a linearization of `ops`, which must be sorted by invocation time. This is the algorithm of Wing and Gong (1993), with
-/// Lowe's memoization of configurations (2017). `step` returns the state after an operation, or `None` if its reply contradicts the state.
-/// The error shows how far the search got.
+/// Searches for a linearization of `ops`, which must be sorted by invocation time. This is the algorithm of
+/// Wing and Gong (1993), with Lowe's memoization of configurations (2017). `step` returns the state after an
+/// operation, or `None` if its reply contradicts the state. The error shows how far the search got.
 pub(crate) fn linearize<O: Timed, S: Clone + Ord + Debug>(
     ops: &[O],
     initial: S,
@@ -23,7 +24,8 @@ pub(crate) fn linearize<O: Timed, S: Clone + Ord + Debug>(
     Search { ops, step, seen: BTreeSet::new() }.run(initial)
 }
 
-/// A configuration of the search. The operations before `base` and those in `beyond` are linearized, and result in `state`.
+/// A configuration of the search. The operations before `base` and those in `beyond` are linearized, and
+/// result in `state`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Configuration<S> {
     base: usize,
@@ -66,14 +68,16 @@ impl<O: Timed, S: Clone + Ord + Debug, F: Fn(&S, &O) -> Option<S>> Search<'_, O,
             if state != at.state {
                 next.push(Self::after(at, *i, state));
             } else if self.ops[*i].end().is_some() {
-                // A valid operation that leaves the state unchanged can always be linearized now, so no other branch is needed.
+                // A valid operation that leaves the state unchanged can always be linearized now, so no other
+                // branch is needed.
                 return vec![Self::after(at, *i, state)];
             }
         }
         next
     }
 
-    /// Returns the operations that may be linearized next: no remaining operation completed before they were invoked.
+    /// Returns the operations that may be linearized next: no remaining operation completed before they were
+    /// invoked.
     fn candidates(&self, at: &Configuration<S>) -> Vec<usize> {
         let mut candidates: Vec<usize> = Vec::new();
         let mut first_end = Duration::MAX;
@@ -108,7 +112,8 @@ impl<O: Timed, S: Clone + Ord + Debug, F: Fn(&S, &O) -> Option<S>> Search<'_, O,
         let ops = &self.ops[furthest.base.saturating_sub(6)..furthest.base];
         let before: Vec<_> = ops.iter().map(|op| format!("\n    {op:?}")).collect();
         format!(
-            "no linearization exists; the last linearized operations:{}\n  the state is then {:?}, and the next operations are:{}",
+            "no linearization exists; the last linearized operations:{}\n  the state is then {:?}, and the \
+             next operations are:{}",
             before.concat(),
             furthest.state,
             lines.concat()

@@ -31,8 +31,9 @@ pub struct ListRead {
     pub values: Vec<u64>,
 }
 
-/// Checks the operations on a list against its final contents, `last`. Every acknowledged append must be at the position that its reply
-/// reported, no refused append may be present, every read must be a prefix of `last`, and all must respect real-time order.
+/// Checks the operations on a list against its final contents, `last`. Every acknowledged append must be at
+/// the position that its reply reported, no refused append may be present, every read must be a prefix of
+/// `last`, and all must respect real-time order.
 #[must_use]
 pub fn check_list(last: &[u64], appends: &[Append], reads: &[ListRead]) -> Vec<Violation> {
     let mut violations = Vec::new();

@@ -1,7 +1,7 @@
 //! The workload and the checkers for active-active regions.
 //!
-//! Every write has a unique ID, and every write that replaces or removes something returns what that was. At the end, each acknowledged ID
-//! must be in its key, in such a reply, or in the list of conflicts.
+//! Every write has a unique ID, and every write that replaces or removes something returns what that was. At
+//! the end, each acknowledged ID must be in its key, in such a reply, or in the list of conflicts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -27,7 +27,8 @@ const READS: [&str; 7] = [
     "XRANGE KEY - +",
     "PEXPIRETIME KEY",
 ];
-/// Writes whose results are only compared between the regions. The TTLs end before the last reads, or long after them.
+/// Writes whose results are only compared between the regions. The TTLs end before the last reads, or long
+/// after them.
 const ANY_WRITES: [&str; 20] = [
     "SET KEY ID",
     "SET KEY ID PX 700",
@@ -140,7 +141,8 @@ pub struct RegionEnd {
     pub has_all_conflicts: bool,
 }
 
-/// The replies to the workload. All regions must write every key, except those that start with [`Self::HOMED`].
+/// The replies to the workload. All regions must write every key, except those that start with
+/// [`Self::HOMED`].
 #[derive(Debug, Default)]
 pub struct MergeHistory {
     ids: u64,
@@ -304,7 +306,8 @@ impl MergeHistory {
             (BTreeSet::from_iter(&present), BTreeSet::from_iter(end.conflicts.iter().filter_map(loser)));
         if number(count) != Some(ids_in(journal).len() as u64) || distinct.len() != present.len() {
             return Some(format!(
-                "{} has applied a write twice, or in part: the count is {count:?}, and the journal {journal:?}",
+                "{} has applied a write twice, or in part: the count is {count:?}, and the journal \
+                 {journal:?}",
                 end.name
             ));
         }

@@ -19,8 +19,8 @@ fn violation(what: String) -> Violation {
     Violation::new(Promise::Messages, what)
 }
 
-/// Checks the messages that one subscriber received, in order of arrival. For each publisher and channel they must be in publishing order,
-/// without duplicates. Messages may be missing.
+/// Checks the messages that one subscriber received, in order of arrival. For each publisher and channel they
+/// must be in publishing order, without duplicates. Messages may be missing.
 ///
 /// # Errors
 /// The first duplicate or reordered message.
@@ -36,8 +36,8 @@ pub fn check_order(received: &[Message]) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks the numbers that one subscriber received of messages that are published through the log and numbered consecutively. After the
-/// first one, none may be missing.
+/// Checks the numbers that one subscriber received of messages that are published through the log and
+/// numbered consecutively. After the first one, none may be missing.
 ///
 /// # Errors
 /// The first missing or reordered message.

@@ -1,7 +1,8 @@
 //! Keyspace notifications (`messages`, R18).
 //!
-//! Each tested change increments one counter, and finally publishes its number and its effect in the same log entry. A subscriber to both
-//! must receive exactly the notifications of a change before its message. Notifications of expiry and eviction may arrive at any point.
+//! Each tested change increments one counter, and finally publishes its number and its effect in the same log
+//! entry. A subscriber to both must receive exactly the notifications of a change before its message.
+//! Notifications of expiry and eviction may arrive at any point.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +67,8 @@ impl<'a> Model<'a> {
     fn on_event(&mut self, event: &'a str, key: &'a str) -> Result<(), Violation> {
         match (event, key) {
             ("expired" | "evicted", _) => return self.on_removal(event, key),
-            // Other events, such as the `expire` after a `set`, are ignored. The counters are set again after a flush.
+            // Other events, such as the `expire` after a `set`, are ignored. The counters are set again after
+            // a flush.
             ("incrby", COUNTER) | ("set" | "del", _) => self.events.push((event, key)),
             _ => {}
         }
@@ -122,15 +124,16 @@ impl<'a> Model<'a> {
         let notified = self.exists.insert(key, false);
         if notified.is_some_and(|notified| notified != was_there) && !self.had_gap {
             return Err(violation(format!(
-                "change {n} deleted {key}: {was_there}; according to the notifications, the key existed: {notified:?}"
+                "change {n} deleted {key}: {was_there}; according to the notifications, the key existed: \
+                 {notified:?}"
             )));
         }
         Ok(())
     }
 }
 
-/// Checks the messages of one subscriber, from its first change on. Each change must arrive once, in order, with exactly its own
-/// notifications. Only an existing key may expire or be evicted.
+/// Checks the messages of one subscriber, from its first change on. Each change must arrive once, in order,
+/// with exactly its own notifications. Only an existing key may expire or be evicted.
 ///
 /// # Errors
 /// The first wrong message.

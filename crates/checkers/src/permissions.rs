@@ -1,8 +1,8 @@
 //! ACL changes take effect at one log position (`users`).
 //!
-//! Each user has a journal: a list that it appends to. The client that grants or revokes a permission appends a marker in the same log
-//! entry, so the journal shows which writes came before and after the change. The same holds for enabling the user (`on`, `off`) and for
-//! its permission to subscribe to its channel.
+//! Each user has a journal: a list that it appends to. The client that grants or revokes a permission appends
+//! a marker in the same log entry, so the journal shows which writes came before and after the change. The
+//! same holds for enabling the user (`on`, `off`) and for its permission to subscribe to its channel.
 
 use crate::{Promise, Violation};
 
@@ -58,8 +58,8 @@ pub fn check_journal_read(lines: &[Line]) -> Result<(), Violation> {
     }
 }
 
-/// Checks the result of an authentication. `before` and `after` are the journal as the same node returned it before the request and after
-/// the reply.
+/// Checks the result of an authentication. `before` and `after` are the journal as the same node returned it
+/// before the request and after the reply.
 ///
 /// # Errors
 /// The result matches no state of the user between those two reads.
@@ -84,8 +84,9 @@ pub fn mutes(lines: &[Line]) -> u64 {
     lines.iter().filter(|line| **line == Line::Muted).count() as u64
 }
 
-/// Checks a message that a subscriber received. `revocations` is the number of revocations of its channel permission before the message was
-/// published. `mutes` is an upper bound on that number at the time when it subscribed.
+/// Checks a message that a subscriber received. `revocations` is the number of revocations of its channel
+/// permission before the message was published. `mutes` is an upper bound on that number at the time when it
+/// subscribed.
 ///
 /// # Errors
 /// The subscriber received a message that was published after a revocation.
@@ -94,7 +95,8 @@ pub fn check_channel_access(mutes: u64, revocations: u64) -> Result<(), Violatio
         return Ok(());
     }
     let what = format!(
-        "a client that subscribed before revocation {revocations} of its channel permission received a later message"
+        "a client that subscribed before revocation {revocations} of its channel permission received a later \
+         message"
     );
     Err(Violation::new(Promise::Users, what))
 }

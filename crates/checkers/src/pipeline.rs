@@ -13,8 +13,8 @@ pub enum Step {
     Read(Option<u64>),
 }
 
-/// Checks that each read returns the result of the writes sent before it. The key must not exist initially, and no other client may write
-/// it.
+/// Checks that each read returns the result of the writes sent before it. The key must not exist initially,
+/// and no other client may write it.
 pub fn check_pipeline(steps: &[Step]) -> Result<(), String> {
     // A write of unknown outcome may take effect now, later or never.
     let (mut present, mut floating) = (None, BTreeSet::new());

@@ -1,8 +1,8 @@
-//! Linearizability of pipelines on several counters: one order of all commands must agree with the replies, with real time, and with the
-//! order of each pipeline (R40).
+//! Linearizability of pipelines on several counters: one order of all commands must agree with the replies,
+//! with real time, and with the order of each pipeline (R40).
 //!
-//! The replies give the order on each counter. So it is enough that these constraints have no cycle, and that each command can take effect
-//! between its request and its reply.
+//! The replies give the order on each counter. So it is enough that these constraints have no cycle, and that
+//! each command can take effect between its request and its reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,7 +12,8 @@ use crate::counter::CounterOp;
 /// A counter, one of its values, and `None` for the increment to that value or the number of a read of it.
 type Event = (usize, u64, Option<usize>);
 
-/// Checks the completed commands of some pipelines. Each pipeline lists its commands in order, with the number of their counter.
+/// Checks the completed commands of some pipelines. Each pipeline lists its commands in order, with the
+/// number of their counter.
 pub fn check_program_order(pipelines: &[Vec<(usize, CounterOp)>]) -> Result<(), String> {
     let (mut ops, mut edges) = (BTreeMap::<Event, CounterOp>::new(), BTreeSet::<(Event, Event)>::new());
     for pipeline in pipelines {
@@ -35,7 +36,8 @@ pub fn check_program_order(pipelines: &[Vec<(usize, CounterOp)>]) -> Result<(), 
         let next = increments.range((counter, value + 1, None)..).next().filter(|next| next.0 == counter);
         edges.extend(next.map(|next| (*event, *next)));
     }
-    // For each event: the number of its unplaced predecessors, and the earliest time at which it can take effect.
+    // For each event: the number of its unplaced predecessors, and the earliest time at which it can take
+    // effect.
     let begin = |event: &Event| ops.get(event).map_or(Duration::ZERO, |op| op.begin);
     let mut waiting: BTreeMap<_, _> =
         ops.keys().chain(&increments).map(|event| (*event, (0, begin(event)))).collect();
@@ -67,7 +69,8 @@ pub fn check_program_order(pipelines: &[Vec<(usize, CounterOp)>]) -> Result<(), 
 mod tests {
     use super::*;
 
-    /// A pipeline that runs from `begin` to `end`. Each command is a counter and its reply, which is negative for a read.
+    /// A pipeline that runs from `begin` to `end`. Each command is a counter and its reply, which is negative
+    /// for a read.
     fn pipeline((begin, end): (u64, u64), commands: &[(usize, i64)]) -> Vec<(usize, CounterOp)> {
         let [begin, end] = [begin, end].map(Duration::from_millis);
         let op = |value: i64| CounterOp { begin, end, increments: value > 0, value: value.unsigned_abs() };

@@ -7,7 +7,8 @@ use std::fmt;
 pub enum Promise {
     /// An acknowledged write is never lost.
     NoLostAck,
-    /// Every command and every transaction takes effect atomically at one point between its invocation and its reply.
+    /// Every command and every transaction takes effect atomically at one point between its invocation and
+    /// its reply.
     Linearizable,
     /// Two nodes never acknowledge conflicting writes.
     OneLeader,
@@ -19,7 +20,8 @@ pub enum Promise {
     EqualDigests,
     /// After the faults end, the cluster recovers without intervention.
     Heals,
-    /// Data that a disk has corrupted is rejected or repaired. No client reads a value that was never written.
+    /// Data that a disk has corrupted is rejected or repaired. No client reads a value that was never
+    /// written.
     NoSilentCorruption,
     /// With client-side caching, a cached value is invalidated before its connection sees any later state.
     FreshCaches,
@@ -29,17 +31,22 @@ pub enum Promise {
     Users,
     /// The memory use of a node stays within what its settings and its data account for.
     Bounded,
-    /// A snapshot shows one moment, the same on every node, with every write that was acknowledged before it opened.
+    /// A snapshot shows one moment, the same on every node, with every write that was acknowledged before it
+    /// opened.
     AsOf,
     /// A node of the standby region shows the state after some log entry.
     Prefix,
-    /// Two regions never serve at once, unless an operator takes over without an arbiter. Fencing tokens grow even then.
+    /// Two regions never serve at once, unless an operator takes over without an arbiter. Fencing tokens grow
+    /// even then.
     OneWriter,
-    /// A takeover loses no write that was confirmed or reported as stored, and the writes that it loses are saved in a file.
+    /// A takeover loses no write that was confirmed or reported as stored, and the writes that it loses are
+    /// saved in a file.
     HonestRpo,
-    /// Active-active regions end with the same keys and without histories, and never show a part of a transaction.
+    /// Active-active regions end with the same keys and without histories, and never show a part of a
+    /// transaction.
     Converged,
-    /// An acknowledged write in an active-active region is there, was replaced by a write that had seen it, or is listed as a conflict.
+    /// An acknowledged write in an active-active region is there, was replaced by a write that had seen it,
+    /// or is listed as a conflict.
     Accounted,
 }
 

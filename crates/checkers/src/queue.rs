@@ -1,5 +1,5 @@
-//! Queues of unique elements with blocking and non-blocking pops (`no-lost-ack`, `linearizable`, `honest-errors`). No element may be lost
-//! or delivered twice (R17).
+//! Queues of unique elements with blocking and non-blocking pops (`no-lost-ack`, `linearizable`,
+//! `honest-errors`). No element may be lost or delivered twice (R17).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,7 +43,8 @@ pub struct Queue {
     pub moved: Vec<u64>,
     /// Whether the queue is FIFO.
     pub in_order: bool,
-    /// Whether all pops use a single key, so that a pop must not come back empty while the queue has elements.
+    /// Whether all pops use a single key, so that a pop must not come back empty while the queue has
+    /// elements.
     pub single_key: bool,
 }
 
@@ -57,8 +58,8 @@ struct Element {
     is_moved: bool,
 }
 
-/// Checks that each element was removed once, is still present, or may have been removed by an operation with an unknown outcome. Also
-/// checks FIFO order, and that no pop came back empty while an element was present.
+/// Checks that each element was removed once, is still present, or may have been removed by an operation with
+/// an unknown outcome. Also checks FIFO order, and that no pop came back empty while an element was present.
 #[must_use]
 pub fn check_queue(queue: &Queue) -> Vec<Violation> {
     let mut elements = match pushed(&queue.ops) {
@@ -174,8 +175,8 @@ fn record_final(
     }
 }
 
-/// Finds lost elements. An acknowledged element that was never seen must be explained by a pop with an unknown outcome. A moved element
-/// must be in one of the two lists.
+/// Finds lost elements. An acknowledged element that was never seen must be explained by a pop with an
+/// unknown outcome. A moved element must be in one of the two lists.
 fn find_lost(queue: &Queue, elements: &BTreeMap<u64, Element>) -> Option<Violation> {
     let acknowledged = |element: &Element| queue.ops[element.push].outcome == OpOutcome::Acknowledged;
     let by_move =
@@ -200,7 +201,8 @@ fn find_lost(queue: &Queue, elements: &BTreeMap<u64, Element>) -> Option<Violati
         violation(
             Promise::NoLostAck,
             format!(
-                "{nowhere:?} were pushed and never popped, but are missing; pops with an unknown outcome explain only {explained}"
+                "{nowhere:?} were pushed and never popped, but are missing; pops with an unknown outcome \
+                 explain only {explained}"
             ),
         )
     })
@@ -213,7 +215,8 @@ fn could_have_taken(op: &QueueOp) -> usize {
     }
 }
 
-/// Finds an element that was present throughout a pop that came back empty, or that returned an element pushed later.
+/// Finds an element that was present throughout a pop that came back empty, or that returned an element
+/// pushed later.
 fn find_skipped(queue: &Queue, elements: &BTreeMap<u64, Element>) -> Option<Violation> {
     let ops = &queue.ops;
     // The interval in which each element was certainly present, and its value.

@@ -1,7 +1,8 @@
 //! The workload and the checkers for snapshot reads and regions.
 //!
-//! Each write is a transaction that appends its ID to a journal, increments a counter and takes a lock. Its reply has its position in the
-//! journal and a fencing token. The final journal shows which writes have survived the takeovers.
+//! Each write is a transaction that appends its ID to a journal, increments a counter and takes a lock. Its
+//! reply has its position in the journal and a fencing token. The final journal shows which writes have
+//! survived the takeovers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -193,7 +194,8 @@ impl RegionHistory {
         (self.writes.len(), self.reads.len())
     }
 
-    /// Checks the history against the reply to [`RegionRequest::JOURNAL`]. Returns the number of lost writes, and the violations.
+    /// Checks the history against the reply to [`RegionRequest::JOURNAL`]. Returns the number of lost writes,
+    /// and the violations.
     #[must_use]
     pub fn check(&self, journal: &Value) -> (usize, Vec<Violation>) {
         let journal = Vec::from_iter(journal.as_array().unwrap_or_default().iter().filter_map(number));
@@ -259,7 +261,8 @@ impl RegionHistory {
         let is_prefix = |read: &Read| match survives(read.len, read.last) {
             _ if read.len != read.count => false,
             true => positions.get(&read.last).is_none_or(|position| *position == read.len),
-            // A standby node resends its unanswered writes after a takeover, so they may have another position in the lost timeline.
+            // A standby node resends its unanswered writes after a takeover, so they may have another
+            // position in the lost timeline.
             false => self.takeover_during(&read.time).is_some(),
         };
         self.reads

@@ -42,7 +42,8 @@ impl Timed for Op {
     }
 }
 
-/// Checks that the operations on an initially empty register are linearizable. The error shows how far the search got.
+/// Checks that the operations on an initially empty register are linearizable. The error shows how far the
+/// search got.
 pub fn check_register(ops: &[Op]) -> Result<(), String> {
     let read: BTreeSet<u64> = ops.iter().filter_map(read_value).collect();
     // An operation with an unknown outcome is irrelevant unless a read saw its value.
@@ -74,7 +75,8 @@ fn read_value(op: &Op) -> Option<u64> {
     }
 }
 
-/// Whether some operation completed before another one was invoked. A history without such a pair proves nothing.
+/// Whether some operation completed before another one was invoked. A history without such a pair proves
+/// nothing.
 pub fn has_order(ops: &[Op]) -> bool {
     ops.iter().any(|op| ops.iter().any(|other| op.is_before(other)))
 }
@@ -119,7 +121,8 @@ mod tests {
         }
     }
 
-    /// Random histories generated from a linearization are accepted. With one falsified read, most are rejected.
+    /// Random histories generated from a linearization are accepted. With one falsified read, most are
+    /// rejected.
     #[test]
     fn made_from_an_order_is_accepted() {
         let mut rng = fastrand::Rng::with_seed(1);

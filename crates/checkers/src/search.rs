@@ -1,7 +1,9 @@
-//! Searches (`linearizable`): each returns what a plain evaluation over all documents gives at one instant between request and reply.
+//! Searches (`linearizable`): each returns what a plain evaluation over all documents gives at one instant
+//! between request and reply.
 //!
-//! The documents are divided into groups, and a write replaces a whole group atomically. Each result for a group is therefore explained by
-//! one write, during the interval in which that write may be the latest. The intervals of all groups must have an instant in common.
+//! The documents are divided into groups, and a write replaces a whole group atomically. Each result for a
+//! group is therefore explained by one write, during the interval in which that write may be the latest. The
+//! intervals of all groups must have an instant in common.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -78,8 +80,8 @@ pub struct SearchRead {
     pub found: Documents,
 }
 
-/// Checks searches against the writes, which include an empty one for each group at time 0. `drift` is the tolerated clock difference.
-/// Without it, a TTL may end at any time.
+/// Checks searches against the writes, which include an empty one for each group at time 0. `drift` is the
+/// tolerated clock difference. Without it, a TTL may end at any time.
 pub fn check_searches(
     writes: &[GroupWrite],
     reads: &[SearchRead],
@@ -112,7 +114,8 @@ pub fn check_searches(
                 (0..writes.len()).filter(is_possible).map(|n| format!("\n    {:?}", writes[n])),
             );
             return Err(format!(
-                "no instant explains {read:?}\n  the instants for each group: {groups:?}\n  the writes that it may see:{}",
+                "no instant explains {read:?}\n  the instants for each group: {groups:?}\n  the writes that \
+                 it may see:{}",
                 lines.concat()
             ));
         }
@@ -120,7 +123,8 @@ pub fn check_searches(
     Ok(())
 }
 
-/// The earliest time at which a write is known to have taken effect: it was acknowledged, or a search has returned it.
+/// The earliest time at which a write is known to have taken effect: it was acknowledged, or a search has
+/// returned it.
 fn applied_by(write: &GroupWrite, reads: &[SearchRead]) -> Option<Duration> {
     let shows = |read: &&SearchRead| {
         write.documents.iter().any(|(key, document)| read.found.get(key) == Some(document))
@@ -151,7 +155,8 @@ mod tests {
             .collect()
     }
 
-    /// Checks searches, each with its times and the versions of its results. A write takes 5 ms, and its version is its start.
+    /// Checks searches, each with its times and the versions of its results. A write takes 5 ms, and its
+    /// version is its start.
     fn is_valid(reads: &[(Range<u32>, &Versions)]) -> bool {
         let write = |keys: Range<usize>, at: u32| GroupWrite {
             documents: documents(keys.clone().map(|key| (key, at))),

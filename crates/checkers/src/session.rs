@@ -15,7 +15,8 @@ pub struct Step {
     pub value: u64,
 }
 
-/// Checks the operations of one connection on one counter, in order. None may return an older value than its predecessor.
+/// Checks the operations of one connection on one counter, in order. None may return an older value than its
+/// predecessor.
 pub fn check_session(steps: &[Step]) -> Result<(), Violation> {
     for pair in steps.windows(2) {
         let (before, after) = (pair[0], pair[1]);

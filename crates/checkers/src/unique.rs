@@ -4,7 +4,8 @@ use std::fmt;
 
 use crate::{OpOutcome, Promise, Violation};
 
-/// Compares the outcome of a write with its presence in the final state. Returns `None` if they are consistent.
+/// Compares the outcome of a write with its presence in the final state. Returns `None` if they are
+/// consistent.
 pub fn check_unique(write: impl fmt::Display, outcome: OpOutcome, is_there: bool) -> Option<Violation> {
     match (outcome, is_there) {
         (OpOutcome::Acknowledged, false) => Some(Violation::new(

@@ -66,7 +66,8 @@ impl Address {
             "rediss" | "valkeys" => Some(TlsFiles::default()),
             _ => bail!("a URL begins with redis://, rediss://, redis+sentinel:// or rediss+sentinel://"),
         };
-        // Users leave `/`, `?` and `#` in passwords unescaped, so the credentials are split off before the URL is parsed.
+        // Users leave `/`, `?` and `#` in passwords unescaped, so the credentials are split off before the
+        // URL is parsed.
         let (userinfo, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         let is_in_query = |query: &str| OPTIONS.iter().any(|name| query.contains(&format!("{name}=")));
         ensure!(
@@ -92,7 +93,8 @@ impl Address {
                 ("sentinel-password", password, _) => of_sentinel.password = password,
                 ("db", Some(number), _) => database = Some(database_number(&number)?),
                 _ => bail!(
-                    "the options of a URL are db, sentinel-user and sentinel-password, and with rediss:// cacert, cert and key"
+                    "the options of a URL are db, sentinel-user and sentinel-password, and with rediss:// \
+                     cacert, cert and key"
                 ),
             }
         }
@@ -158,7 +160,8 @@ fn decoded(text: &str) -> anyhow::Result<Option<String>> {
     Ok(Some(text.into_owned()).filter(|text| !text.is_empty()))
 }
 
-/// Hides the user information and the query of a URL, because either can hold a password. Other text is unchanged.
+/// Hides the user information and the query of a URL, because either can hold a password. Other text is
+/// unchanged.
 pub fn redacted(word: &str) -> String {
     let begin = word.find("://").map(|at| at + "://".len());
     let has_password = word.rsplit_once('@').is_some_and(|(userinfo, host)| {

@@ -9,7 +9,8 @@ use serde::Serialize;
 
 use crate::Client;
 
-/// Makes a Quorate node answer for all keys on this connection, whatever `cluster-enabled` and `redirect` say. Other servers ignore it.
+/// Makes a Quorate node answer for all keys on this connection, whatever `cluster-enabled` and `redirect`
+/// say. Other servers ignore it.
 ///
 /// # Errors
 /// If the connection fails, or if the user lacks the permission and the node is in cluster mode.
@@ -75,7 +76,8 @@ pub struct NodeView {
     pub not_ready: Option<String>,
     /// Whether the node can serve linearizable reads of shard 0, even if it is otherwise not ready.
     pub reads_first_shard: bool,
-    /// Every write acknowledged before this time (Unix milliseconds) is in a backup. Only the node that ships the backups reports it.
+    /// Every write acknowledged before this time (Unix milliseconds) is in a backup. Only the node that ships
+    /// the backups reports it.
     pub backups_complete_ms: Option<u64>,
     /// Every moment from this time on can be restored.
     pub backups_since_ms: Option<u64>,
@@ -83,7 +85,8 @@ pub struct NodeView {
     pub backups_oldest_ms: Option<u64>,
     /// Whether `backup-to` is set.
     pub backups_enabled: bool,
-    /// How many more voters may fail, as the minimum over all shards; -1 if a quorum is lost. Older versions do not report it.
+    /// How many more voters may fail, as the minimum over all shards; -1 if a quorum is lost. Older versions
+    /// do not report it.
     pub failures_to_spare: Option<i64>,
     /// The shards as the node sees them. Only [`member_view`] fills this in.
     pub shards: Vec<Shard>,
@@ -164,7 +167,8 @@ pub struct Shard {
     pub bytes: u64,
 }
 
-/// Runs QUORATE SHARDS. The list is empty on an error, as from older versions, which lack the command and have one shard.
+/// Runs QUORATE SHARDS. The list is empty on an error, as from older versions, which lack the command and
+/// have one shard.
 pub fn shards(client: &mut Client) -> Vec<Shard> {
     let Ok(reply) = client.expect(&["QUORATE", "SHARDS"]) else { return Vec::new() };
     let shard = |row: &Value| {
@@ -272,7 +276,8 @@ pub fn node_view(client: &mut Client) -> io::Result<NodeView> {
     })
 }
 
-/// Queries the status and shards of `member`. Fails if another node now listens at its address. `cluster` is the expected cluster ID.
+/// Queries the status and shards of `member`. Fails if another node now listens at its address. `cluster` is
+/// the expected cluster ID.
 pub fn member_view(client: &mut Client, member: &Member, cluster: Option<&str>) -> io::Result<NodeView> {
     let view = node_view(client)?;
     if view.cluster.as_deref().zip(cluster).is_some_and(|(theirs, ours)| theirs != ours) {

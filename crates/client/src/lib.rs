@@ -1,4 +1,5 @@
-//! A small blocking Redis client for the subcommands. It never retries a command: the caller decides what an error means.
+//! A small blocking Redis client for the subcommands. It never retries a command: the caller decides what an
+//! error means.
 //!
 //! | module | contents |
 //! |---|---|
@@ -35,7 +36,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects, and sends AUTH if there is a password. `limit` is the timeout for connecting and for each later read or write.
+    /// Connects, and sends AUTH if there is a password. `limit` is the timeout for connecting and for each
+    /// later read or write.
     pub fn connect(addr: &str, password: Option<&str>, limit: Duration) -> io::Result<Self> {
         let mut client = Self::open(addr, limit, None)?;
         if let Some(password) = password {

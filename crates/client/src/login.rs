@@ -30,7 +30,8 @@ pub struct LoginOptions {
 }
 
 impl LoginOptions {
-    /// Returns the `HOST:PORT` of the node that `text` names, and the login for its cluster. `option` names the flag in errors.
+    /// Returns the `HOST:PORT` of the node that `text` names, and the login for its cluster. `option` names
+    /// the flag in errors.
     pub fn resolve(&self, option: &str, text: &str) -> anyhow::Result<(String, Login)> {
         let address = Address::parse_node(text).with_context(|| option.to_owned())?;
         Ok((address.hosts[0].clone(), self.login(&address)?))
@@ -41,7 +42,8 @@ impl LoginOptions {
         let database = Address::parse_node(text).with_context(|| option.to_owned())?.database.unwrap_or(0);
         ensure!(
             database == 0,
-            "{option}: the URL names database {database}, but this command works on all databases: remove /{database}"
+            "{option}: the URL names database {database}, but this command works on all databases: remove \
+             /{database}"
         );
         self.resolve(option, text)
     }

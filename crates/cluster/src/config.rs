@@ -1,8 +1,9 @@
 //! Configuration: the table of [parameters](PARAMETERS) and a node's current values.
 //!
-//! In order of increasing precedence, a value comes from the default, the configuration file ([`Config::read_file`]), the environment
-//! ([`Config::set_from_environment`]), the command line ([`Config::set_at_start`]) and CONFIG SET ([`Config::set`]). For a cluster-wide
-//! parameter, the replicated settings ([`Config::apply_cluster`]) override all of these.
+//! In order of increasing precedence, a value comes from the default, the configuration file
+//! ([`Config::read_file`]), the environment ([`Config::set_from_environment`]), the command line
+//! ([`Config::set_at_start`]) and CONFIG SET ([`Config::set`]). For a cluster-wide parameter, the replicated
+//! settings ([`Config::apply_cluster`]) override all of these.
 //!
 //! - `parameters`: the table.
 //! - `kind`: parsing and formatting of values.
@@ -58,8 +59,8 @@ pub const HELP: &[&str] = &[
     "    This help.",
 ];
 
-/// The configuration of a node. Clones share their values and may be used from any thread. A typed getter costs an atomic load for a number
-/// and a short lock for a string.
+/// The configuration of a node. Clones share their values and may be used from any thread. A typed getter
+/// costs an atomic load for a number and a short lock for a string.
 #[derive(Clone)]
 pub struct Config {
     shared: Arc<Shared>,
@@ -95,7 +96,8 @@ struct StartupState {
     sources: Vec<Source>,
     /// The users defined in the configuration file.
     users: Vec<UserLine>,
-    /// The names of the users in the `aclfile` that the environment or the command line names, if there is one.
+    /// The names of the users in the `aclfile` that the environment or the command line names, if there is
+    /// one.
     external_users: Option<Vec<Vec<u8>>>,
     /// The commands renamed or disabled by `rename-command`.
     renamed: Vec<(String, String)>,
@@ -117,8 +119,8 @@ pub enum Source {
 pub struct Change {
     /// The parameter.
     pub name: &'static str,
-    /// A [`Scope::Node`] change takes effect immediately. A [`Scope::Cluster`] change is only validated: the caller proposes it to the
-    /// replicated settings, and it takes effect through [`Config::apply_cluster`].
+    /// A [`Scope::Node`] change takes effect immediately. A [`Scope::Cluster`] change is only validated: the
+    /// caller proposes it to the replicated settings, and it takes effect through [`Config::apply_cluster`].
     pub scope: Scope,
     /// The value.
     pub value: String,
@@ -238,7 +240,8 @@ impl Config {
             .any(|name| self.get(name).is_some_and(|value| is_several_logs(name, &value)))
     }
 
-    /// Whether these are the settings of a node of Redis Cluster, to which no `join` was added. Such a file names no other node.
+    /// Whether these are the settings of a node of Redis Cluster, to which no `join` was added. Such a file
+    /// names no other node.
     #[must_use]
     pub fn is_unjoined_redis_cluster(&self) -> bool {
         let is_of_redis = self.source("cluster-enabled") == Source::RedisFile
@@ -287,7 +290,8 @@ impl Config {
         Ok(())
     }
 
-    /// Validates a value for the parameter at `at` and returns its canonical form, even if the parameter is fixed.
+    /// Validates a value for the parameter at `at` and returns its canonical form, even if the parameter is
+    /// fixed.
     fn canonical_value(&self, at: usize, value: &str) -> Result<String, String> {
         let kind = PARAMETERS[at].kind;
         kind.parse(value, &self.shared.slots[at].load(&PARAMETERS[at])).map(|setting| kind.show(&setting))
@@ -323,7 +327,8 @@ impl Config {
         self.lock().users.clone()
     }
 
-    /// Renames a command, or disables it if `new` is empty. Returns false if no command is currently named `old`.
+    /// Renames a command, or disables it if `new` is empty. Returns false if no command is currently named
+    /// `old`.
     fn rename(&self, old: &str, new: &str) -> Result<bool, String> {
         let (old, new) = (old.to_ascii_lowercase(), new.to_ascii_lowercase());
         let renamed = &mut self.lock().renamed;
@@ -346,7 +351,8 @@ impl Config {
         Ok(true)
     }
 
-    /// The commands renamed for this node's clients, as lowercase (original, new) pairs. An empty new name disables the command.
+    /// The commands renamed for this node's clients, as lowercase (original, new) pairs. An empty new name
+    /// disables the command.
     #[must_use]
     pub fn renamed_commands(&self) -> Vec<(String, String)> {
         self.lock().renamed.clone()
@@ -385,7 +391,8 @@ impl Config {
         parameters::position_of(name).map(|at| self.shared.slots[at].show(&PARAMETERS[at]))
     }
 
-    /// CONFIG GET: returns each parameter that matches at least one pattern, once, in table order. Secrets are masked.
+    /// CONFIG GET: returns each parameter that matches at least one pattern, once, in table order. Secrets
+    /// are masked.
     ///
     /// # Errors
     /// If a pattern is too expensive to match.
@@ -432,10 +439,11 @@ impl Config {
         Ok(changes.remove(0))
     }
 
-    /// CONFIG SET name value [name value …]: sets all parameters, or none on error. The error is the reply text.
+    /// CONFIG SET name value [name value …]: sets all parameters, or none on error. The error is the reply
+    /// text.
     ///
-    /// [Cluster-wide](Scope::Cluster) changes are only validated and returned for the caller to propose. If that proposal fails, the
-    /// node-local changes remain in effect.
+    /// [Cluster-wide](Scope::Cluster) changes are only validated and returned for the caller to propose. If
+    /// that proposal fails, the node-local changes remain in effect.
     pub fn set_all<A: AsRef<[u8]>>(&self, args: &[A]) -> Result<Vec<Change>, String> {
         let guard = self.lock();
         let accepted = self.parse_all_for_set(args)?;
@@ -459,7 +467,8 @@ impl Config {
         Ok(accepted.iter().map(|(at, setting)| Change::of(*at, setting)).collect())
     }
 
-    /// Registers a check that runs before each CONFIG SET, for values that are valid in isolation but may conflict with the node's state.
+    /// Registers a check that runs before each CONFIG SET, for values that are valid in isolation but may
+    /// conflict with the node's state.
     pub fn add_validator(
         &self,
         validator: impl Fn(&[Change]) -> Result<(), (&'static str, String)> + Send + Sync + 'static,
@@ -501,8 +510,8 @@ impl Config {
         let at = parameters::position_of(&name)
             .ok_or_else(|| format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'"))?;
         let parameter = &PARAMETERS[at];
-        // A parameter that only Redis can change at run time may still be set to its current value, because tools write back what they
-        // read.
+        // A parameter that only Redis can change at run time may still be set to its current value, because
+        // tools write back what they read.
         let is_already = || self.parse_for_set(at, value) == Ok(self.shared.slots[at].load(parameter));
         if parameter.mutability == Mutability::AtStart
             && (parameters::IMMUTABLE.contains(&parameter.name) || !is_already())
@@ -516,7 +525,8 @@ impl Config {
     fn parse_for_set(&self, at: usize, value: &[u8]) -> Result<Setting, String> {
         let value = str::from_utf8(value).map_err(|_| set_failed(at, "argument must be UTF-8 text"))?;
         let parameter = &PARAMETERS[at];
-        // Tools write back what CONFIG GET returned. A cluster-wide secret is not stored here, so the caller keeps it.
+        // Tools write back what CONFIG GET returned. A cluster-wide secret is not stored here, so the caller
+        // keeps it.
         if parameter.is_secret() && parameter.scope == Scope::Node && value == SECRET_SHOWN {
             return match self.shared.slots[at].text() {
                 secret if secret.is_empty() => Err(set_failed(
@@ -545,10 +555,11 @@ impl Config {
         change
     }
 
-    /// Applies the replicated value of a cluster-wide parameter. `None` selects the default regardless of this node's startup value, so
-    /// that all nodes agree.
+    /// Applies the replicated value of a cluster-wide parameter. `None` selects the default regardless of
+    /// this node's startup value, so that all nodes agree.
     ///
-    /// An unknown name or invalid value is an error and changes nothing. It means that a node of another version wrote the setting.
+    /// An unknown name or invalid value is an error and changes nothing. It means that a node of another
+    /// version wrote the setting.
     pub fn apply_cluster(&self, name: &str, value: Option<&str>) -> Result<(), String> {
         let at = parameters::position_of(name)
             .filter(|at| PARAMETERS[*at].scope == Scope::Cluster)
@@ -567,8 +578,8 @@ impl Config {
         Ok(())
     }
 
-    /// The cluster-wide parameters that were set explicitly at startup. The node that bootstraps a cluster writes them to the replicated
-    /// settings.
+    /// The cluster-wide parameters that were set explicitly at startup. The node that bootstraps a cluster
+    /// writes them to the replicated settings.
     #[must_use]
     pub fn explicit_cluster_values(&self) -> Vec<(&'static str, String)> {
         let writer = self.lock();

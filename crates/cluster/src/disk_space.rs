@@ -1,5 +1,6 @@
-//! Disk space monitoring. The disks of a cluster fill up together, and a failed log write would stop every node. Before that happens,
-//! writes are rejected while reads continue. Writes resume automatically when space is available.
+//! Disk space monitoring. The disks of a cluster fill up together, and a failed log write would stop every
+//! node. Before that happens, writes are rejected while reads continue. Writes resume automatically when
+//! space is available.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const FREE_MIN: u64 = 512 << 20;
 /// A follower leaves this much for the control files of the log.
 const SMALL_FILES_BYTES: u64 = 32 << 10;
-const NEARLY_FULL: &str = "the disk is nearly full, and the node keeps only the files that it needs. Add space before writes are refused";
+const NEARLY_FULL: &str = "the disk is nearly full, and the node keeps only the files that it needs. Add \
+     space before writes are refused";
 /// A node that is this far behind has missed more than the entries of an election.
 const LAG_ENTRIES_MAX: u64 = 16;
 /// A node learns of a change in the free space of another one within this many checks.
@@ -91,13 +93,14 @@ impl Policy {
     }
 }
 
-/// The bytes by which a log may grow into the free space. It takes whole segments, and half of the space never needs more than there are.
+/// The bytes by which a log may grow into the free space. It takes whole segments, and half of the space
+/// never needs more than there are.
 fn room_for_log(free: u64, segment: u64) -> u64 {
     if free < segment { 0 } else { free / 2 }
 }
 
-/// The bytes of deletions that one node may log until its next check. All nodes together stay within the room of each disk for
-/// [`STALE_POLLS`]. The room of a node that does not report its segment size is unknown.
+/// The bytes of deletions that one node may log until its next check. All nodes together stay within the room
+/// of each disk for [`STALE_POLLS`]. The room of a node that does not report its segment size is unknown.
 fn deletion_allowance(disks: impl Iterator<Item = DiskSpace>, nodes: usize) -> u64 {
     let rooms = disks.map(|disk| disk.segment.map_or(0, |segment| room_for_log(disk.free, segment)));
     rooms.min().unwrap_or(0) / STALE_POLLS / nodes.max(1) as u64
@@ -164,7 +167,8 @@ impl Cluster {
         }
     }
 
-    /// Whether this node lags, and the other voters form a majority without it. Its backlog would take the room for deletions.
+    /// Whether this node lags, and the other voters form a majority without it. Its backlog would take the
+    /// room for deletions.
     fn may_skip_backlog(&self, liveness: &Liveness) -> bool {
         let newest = liveness.members.values().filter_map(|member| member.applied).max().unwrap_or(0);
         let lags = self.view().last.saturating_add(LAG_ENTRIES_MAX) < newest;

@@ -1,8 +1,8 @@
 //! The failure detector, which tracks when each member last responded to this node.
 //!
-//! Every node probes every other one, whether or not it is the leader, so that member status remains available during a leader failure,
-//! when operators need it most. The cluster bus handshake ensures that a response comes from the member's own data directory and not from
-//! another process at its address (R5).
+//! Every node probes every other one, whether or not it is the leader, so that member status remains
+//! available during a leader failure, when operators need it most. The cluster bus handshake ensures that a
+//! response comes from the member's own data directory and not from another process at its address (R5).
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -39,7 +39,8 @@ pub struct MemberLiveness {
     pub member: Member,
     /// Whether it is a voter.
     pub is_voter: bool,
-    /// The time since its last response. Zero for this node, and `None` if it has not responded since this node started.
+    /// The time since its last response. Zero for this node, and `None` if it has not responded since this
+    /// node started.
     pub response_age: Option<Duration>,
     /// It has not responded for so long that clients should not be sent to it.
     pub is_down: bool,
@@ -54,7 +55,8 @@ pub struct MemberLiveness {
 }
 
 impl MemberLiveness {
-    /// Whether it has responded recently. A member that is neither up nor down has not been probed for long enough.
+    /// Whether it has responded recently. A member that is neither up nor down has not been probed for long
+    /// enough.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.response_age.is_some_and(|ago| ago < MEMBER_TIMEOUT)
@@ -111,7 +113,8 @@ impl Liveness {
         able * 2 <= voters().count() && voters().any(MemberLiveness::is_low_on_disk)
     }
 
-    /// A warning for each member that is low on disk space. `is_full` means that writes are being rejected because of any shard.
+    /// A warning for each member that is low on disk space. `is_full` means that writes are being rejected
+    /// because of any shard.
     pub(crate) fn disk_warnings(&self, is_full: bool) -> Vec<String> {
         let follows = match is_full {
             true => "writes are refused until there is more, reads are served",
@@ -127,7 +130,8 @@ impl Liveness {
         short.map(warning).collect()
     }
 
-    /// A warning for each skewed clock. `ahead` is the offset from the cluster's time in milliseconds, negative if behind.
+    /// A warning for each skewed clock. `ahead` is the offset from the cluster's time in milliseconds,
+    /// negative if behind.
     pub(crate) fn clock_warnings(&self, ahead: &BTreeMap<NodeId, i64>) -> Vec<String> {
         let warning = |(id, ahead_ms): (&NodeId, &i64)| {
             let seconds = ahead_ms.unsigned_abs().div_ceil(1000);
@@ -138,7 +142,8 @@ impl Liveness {
             let addr = &self.members.get(id)?.member.addr;
             let (about, way) = ((seconds + unit / 2) / unit, if *ahead_ms > 0 { "ahead" } else { "behind" });
             Some(format!(
-                "the clock of node {id} ({addr}) is about {about} {name} {way}: correct it. The cluster follows the majority of the clocks"
+                "the clock of node {id} ({addr}) is about {about} {name} {way}: correct it. The cluster \
+                 follows the majority of the clocks"
             ))
         };
         ahead.iter().filter_map(warning).collect()
@@ -158,7 +163,8 @@ impl Liveness {
         }
         let rest = match self.failures_to_spare() {
             None => format!(
-                "a majority of the {count} voters is gone, so nothing is answered until enough of them are back"
+                "a majority of the {count} voters is gone, so nothing is answered until enough of them are \
+                 back"
             ),
             Some(0) => {
                 "the next failure stops all reads and writes. Bring it back, or remove it and add a new node"
@@ -207,8 +213,8 @@ impl FailureDetector {
             let (at, probe) = peer.response.as_ref()?;
             (at.elapsed() < MEMBER_TIMEOUT && probe.pace != *own).then(|| {
                 format!(
-                    "node {id} has {}: give all nodes the same values. Until then, the leader lease follows the shortest election \
-                     timeout, and needless elections are possible",
+                    "node {id} has {}: give all nodes the same values. Until then, the leader lease follows \
+                     the shortest election timeout, and needless elections are possible",
                     own.differences(&probe.pace)
                 )
             })

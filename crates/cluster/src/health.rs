@@ -1,7 +1,8 @@
 //! A node's readiness and its warnings for the operator (R108).
 //!
-//! A node is ready if it could serve a linearizable read now, and is no recovering voter. An ordinary failover is too short to affect
-//! readiness. Tolerating longer outages is up to the caller, such as a load balancer's failure threshold.
+//! A node is ready if it could serve a linearizable read now, and is no recovering voter. An ordinary
+//! failover is too short to affect readiness. Tolerating longer outages is up to the caller, such as a load
+//! balancer's failure threshold.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -19,8 +20,8 @@ use crate::placement::replicas::list;
 
 /// The progress of a start is shown once it has taken this long.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
-/// A node is ready if it has completed a linearizable read that began within this time, or within twice the maximum election timeout if
-/// that is longer.
+/// A node is ready if it has completed a linearizable read that began within this time, or within twice the
+/// maximum election timeout if that is longer.
 const READ_AGE_MAX: Duration = Duration::from_millis(750);
 /// A node has been removed if members reject it as unknown and it has completed no read for this long.
 const REMOVAL_CONFIRM_TIME: Duration = Duration::from_secs(2);
@@ -30,9 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The error with which a node exits after it was removed from the cluster.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "node {0} was removed from the cluster (QUORATE NODE REMOVE): the other members no longer recognize it. Its data directory \
-     may have writes that the cluster lacks, also in lost-writes-* and dropped-*. To add it again as a new node, start it with --join \
-     on a new directory"
+    "node {0} was removed from the cluster (QUORATE NODE REMOVE): the other members no longer recognize it. \
+     Its data directory may have writes that the cluster lacks, also in lost-writes-* and dropped-*. To add \
+     it again as a new node, start it with --join on a new directory"
 )]
 pub struct Removed(pub u64);
 
@@ -41,7 +42,8 @@ pub struct Removed(pub u64);
 pub struct BackupState {
     /// Whether `backup-to` is set.
     pub is_enabled: bool,
-    /// Everything acknowledged before this Unix time in milliseconds can be restored. Known only on the node that ships the backups.
+    /// Everything acknowledged before this Unix time in milliseconds can be restored. Known only on the node
+    /// that ships the backups.
     pub complete_ms: Option<u64>,
     /// Every moment from this time up to `complete_ms` can be restored.
     pub since_ms: Option<u64>,
@@ -111,7 +113,8 @@ impl Cluster {
         self.health().phase.store(STOPPING, Ordering::Relaxed);
     }
 
-    /// Waits before shutdown, so that clients and load balancers notice that the node is not ready. [`Cluster::skip_drain`] ends the wait.
+    /// Waits before shutdown, so that clients and load balancers notice that the node is not ready.
+    /// [`Cluster::skip_drain`] ends the wait.
     pub async fn drain(&self, time: Duration) {
         if !time.is_zero() {
             tracing::info!(
@@ -190,7 +193,8 @@ impl Cluster {
             None => format!("no read could be answered{since}: no leader is known"),
             Some(_) if view.is_leader => {
                 format!(
-                    "no read could be answered{since}: this node is the leader, but cannot reach a majority of the voters"
+                    "no read could be answered{since}: this node is the leader, but cannot reach a majority \
+                     of the voters"
                 )
             }
             Some(id) => format!("no read could be answered{since}: the leader, node {id}, does not answer"),
@@ -219,14 +223,16 @@ impl Cluster {
         self.view().leader.filter(|_| self.read_failure().is_none())
     }
 
-    /// The leader of a shard, unless this node's reads there have been failing for long. Raft keeps naming a leader that has failed.
+    /// The leader of a shard, unless this node's reads there have been failing for long. Raft keeps naming a
+    /// leader that has failed.
     #[must_use]
     pub fn leader_of(&self, shard: &Consensus) -> Option<u64> {
         let age_max = MEMBER_TIMEOUT.max(shard.timing().election.1 * 2);
         shard.view().leader.filter(|_| shard.read_age().is_none_or(|age| age <= age_max))
     }
 
-    /// The age of this node's last linearizable read in the shard where that is oldest. Shards that are still starting are ignored.
+    /// The age of this node's last linearizable read in the shard where that is oldest. Shards that are still
+    /// starting are ignored.
     #[must_use]
     pub fn read_age(&self) -> Option<Duration> {
         let further = self.shards().open().iter().filter_map(Consensus::read_age).max();
@@ -261,7 +267,8 @@ impl Cluster {
         self.health().is_full.load(Ordering::Relaxed)
     }
 
-    /// Takes room in the logs for a command that deletes keys, while other writes are rejected. Returns false if there is none.
+    /// Takes room in the logs for a command that deletes keys, while other writes are rejected. Returns false
+    /// if there is none.
     #[must_use]
     pub fn admit_deletion(&self, args: &[&[u8]]) -> bool {
         /// Upper bounds of what the log adds to a command, and to each argument.
@@ -280,7 +287,8 @@ impl Cluster {
         self.liveness().disk_warnings(true).pop()
     }
 
-    /// Warns of under-replication. After voters are removed, no member is down, but there are fewer replicas than configured.
+    /// Warns of under-replication. After voters are removed, no member is down, but there are fewer replicas
+    /// than configured.
     fn voter_count_warning(&self, liveness: &Liveness) -> Option<String> {
         let factor = self.inner.replication_factor();
         // An even number of voters survives no more failures than one fewer.
@@ -310,18 +318,20 @@ impl Cluster {
         let clocks = self.consensus().clock().skewed_members(self.node_id());
         let of_process = self.health().process_warnings.lock().expect("not poisoned").clone();
         let holds = self.groups().into_iter().filter_map(|shard| shard.discard_warning());
-        // A member that lacks only another shard still responds for shard 0, so the failure detector sees it as up. Only that shard's
-        // leader knows.
+        // A member that lacks only another shard still responds for shard 0, so the failure detector sees it
+        // as up. Only that shard's leader knows.
         let lacking =
             self.groups().iter().find_map(|shard| shard.identity().recent_log_rejection(MEMBER_TIMEOUT));
         let has_lost_placed_shard =
             liveness.failures_to_spare().is_some() && self.failures_to_spare(&liveness).is_none();
-        // In the first three cases, the usual advice to replace an absent voter may give up the only current copy.
+        // In the first three cases, the usual advice to replace an absent voter may give up the only current
+        // copy.
         let of_absent_voters = match self.leading_witness_warning(&liveness) {
             Some(warning) => vec![Some(warning)],
             None if self.consensus().identity().is_distrusted() && !self.can_serve_reads() => {
                 vec![Some(format!(
-                    "node {} lacks entries that it has acknowledged, and other members refuse it: see the runbook \"Volume restore\"",
+                    "node {} lacks entries that it has acknowledged, and other members refuse it: see the \
+                     runbook \"Volume restore\"",
                     self.node_id()
                 ))]
             }
@@ -379,8 +389,8 @@ impl Cluster {
         self.health().is_active_active.store(is_active_active, Ordering::Relaxed);
     }
 
-    /// Like [`Self::not_ready`], but also while a restored cluster lacks its keys, while this active-active region is joining or is no member,
-    /// and while this node is a recovering voter.
+    /// Like [`Self::not_ready`], but also while a restored cluster lacks its keys, while this active-active
+    /// region is joining or is no member, and while this node is a recovering voter.
     #[must_use]
     pub fn not_ready_for_clients(&self) -> Option<String> {
         self.not_ready()
@@ -389,8 +399,8 @@ impl Cluster {
             .or_else(|| self.pending_recovery())
     }
 
-    /// Names a shard in which this node does not vote yet. A rolling restart stops the next node when this one is ready, and the remaining
-    /// voters could then be too few to elect a leader.
+    /// Names a shard in which this node does not vote yet. A rolling restart stops the next node when this
+    /// one is ready, and the remaining voters could then be too few to elect a leader.
     #[must_use]
     pub fn pending_recovery(&self) -> Option<String> {
         let shard = self.groups().iter().find(|shard| shard.is_recovering_voter())?.shard().number();
@@ -426,8 +436,8 @@ impl Cluster {
             let consensus = self.consensus();
             let Some((first, last)) = consensus.identity().expelled() else { continue };
             let answers = consensus.read_age().is_some_and(|age| age < REMOVAL_CONFIRM_TIME);
-            // The rejecting member's view may be stale or uncommitted. If this node were still a member, its reads would have succeeded by
-            // now.
+            // The rejecting member's view may be stale or uncommitted. If this node were still a member, its
+            // reads would have succeeded by now.
             if first >= REMOVAL_CONFIRM_TIME && last < REMOVAL_CONFIRM_TIME && !answers {
                 return Removed(self.node_id());
             }

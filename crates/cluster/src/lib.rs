@@ -1,4 +1,5 @@
-//! Cluster management: node startup, Raft membership, placement, health and configuration. [`Cluster`] is the main handle.
+//! Cluster management: node startup, Raft membership, placement, health and configuration. [`Cluster`] is the
+//! main handle.
 //!
 //! - `start`: [`start()`] opens a data directory, joins or bootstraps a cluster, and starts Raft.
 //! - `membership`: joins, promotions, removals and leadership transfers (R19).
@@ -6,7 +7,8 @@
 //! - `health`: readiness ([`Cluster::not_ready`]) and warnings.
 //! - `redundancy`: warns when only one copy of the data is left.
 //! - `disk_space`: rejects writes before the disks fill up.
-//! - `placement`: where voters and leaders belong ([`PlacementPrefs`]), and which nodes host which shards ([`ReplicaPlacement`]).
+//! - `placement`: where voters and leaders belong ([`PlacementPrefs`]), and which nodes host which shards
+//!   ([`ReplicaPlacement`]).
 //! - [`shards`]: the Raft groups and replicas of a node's shards.
 //! - `regions`: a standby region, with switchover and takeover.
 //! - `timelines`: forks of the history, and the fencing of nodes on earlier timelines.

@@ -1,11 +1,11 @@
 //! Raft membership: which nodes are members, and which of them vote (R19).
 //!
-//! The second node stays a learner, because two voters are less available than one and tolerate no more failures. When a third has caught
-//! up, both become voters in one joint-consensus change. Additional nodes are learners until a voter is removed or `replication-factor` is
-//! raised. Lowering it demotes voters.
+//! The second node stays a learner, because two voters are less available than one and tolerate no more
+//! failures. When a third has caught up, both become voters in one joint-consensus change. Additional nodes
+//! are learners until a voter is removed or `replication-factor` is raised. Lowering it demotes voters.
 //!
-//! Changes happen one at a time. A change starts only when the previous one is committed and a majority of the new voters is reachable and
-//! caught up in all shards.
+//! Changes happen one at a time. A change starts only when the previous one is committed and a majority of
+//! the new voters is reachable and caught up in all shards.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -134,7 +134,8 @@ impl Cluster {
         }
     }
 
-    /// Sets the delay before the cluster version is raised automatically; `None` disables that. Called when the replicated setting changes.
+    /// Sets the delay before the cluster version is raised automatically; `None` disables that. Called when
+    /// the replicated setting changes.
     pub fn set_upgrade_after(&self, after: Option<Duration>) {
         *self.inner.upgrade.after.lock().expect("not poisoned") = after;
     }
@@ -150,7 +151,8 @@ impl Cluster {
         self.inner.prefs().drained.contains(&id)
     }
 
-    /// Whether a member can stop without impact: it leads no shard, and has no vote or replica that another node could take over.
+    /// Whether a member can stop without impact: it leads no shard, and has no vote or replica that another
+    /// node could take over.
     #[must_use]
     pub fn is_safe_to_stop(&self, id: NodeId) -> bool {
         let view = self.view();
@@ -172,8 +174,8 @@ impl Cluster {
         tracing::info!(voters, "replication-factor");
         if voters.is_multiple_of(2) {
             tracing::warn!(
-                "replication-factor {voters} is even, which tolerates no more failures than {}: the cluster will have {} voters, or \
-                 {} if it already has that many",
+                "replication-factor {voters} is even, which tolerates no more failures than {}: the cluster \
+                 will have {} voters, or {} if it already has that many",
                 voters - 1,
                 voters - 1,
                 voters + 1
@@ -185,8 +187,8 @@ impl Cluster {
         assert!(self.inner.consensus.set(consensus).is_ok(), "attached once");
     }
 
-    /// Maintains the voter set, the leader of shard 0 and the cluster version, and checks the members' timing parameters. Runs as long as
-    /// the node.
+    /// Maintains the voter set, the leader of shard 0 and the cluster version, and checks the members' timing
+    /// parameters. Runs as long as the node.
     pub(crate) async fn maintain_membership(self) {
         let mut reported = BTreeMap::new();
         let mut reported_error = String::new();
@@ -215,8 +217,8 @@ impl Cluster {
         self.inner.consensus()
     }
 
-    /// This node's view of the cluster. It is the view of shard 0, except that a voter change counts as in progress until all shards have
-    /// made it.
+    /// This node's view of the cluster. It is the view of shard 0, except that a voter change counts as in
+    /// progress until all shards have made it.
     #[must_use]
     pub fn view(&self) -> RaftView {
         let mut view = self.consensus().view();
@@ -239,7 +241,8 @@ impl Cluster {
                 let leader = self.view().leader;
                 let outcome = match leader {
                     Some(id) if id == self.node_id() => self.inner.handle_admin(request.clone()).await,
-                    // An older leader would close the connection, heartbeats included, on a request that it does not know (R86).
+                    // An older leader would close the connection, heartbeats included, on a request that it
+                    // does not know (R86).
                     Some(id)
                         if matches!(request, Admin::Upgrade { .. })
                             && self.consensus().identity().max_level_of(id) == OLDEST =>
@@ -260,7 +263,8 @@ impl Cluster {
         })
     }
 
-    /// Transfers the leadership of every shard that this node leads, where another voter can take it. Called before a clean shutdown.
+    /// Transfers the leadership of every shard that this node leads, where another voter can take it. Called
+    /// before a clean shutdown.
     pub fn transfer_all_leaderships(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             futures_util::future::join(self.transfer_other_shards(), self.transfer_shard_zero()).await;
@@ -305,7 +309,8 @@ impl Inner {
             Ok(view) => view,
             Err(outcome) => return outcome,
         };
-        // The cluster version may have been raised after the handshake, while this request waited for the lock.
+        // The cluster version may have been raised after the handshake, while this request waited for the
+        // lock.
         if let Err(why) = self.consensus().check_max_level(newest) {
             return Outcome::Refused(why);
         }
@@ -336,17 +341,19 @@ impl Inner {
                 ours.differences(&pace)
             ));
         }
-        // Node IDs are never reused, because the cluster's records for an old ID belong to another data directory.
+        // Node IDs are never reused, because the cluster's records for an old ID belong to another data
+        // directory.
         let used = self.consensus().identity().reserved_ids();
         if view.members.contains_key(&id) {
             return Outcome::Refused(format!(
-                "node {id} is a member with another data directory: if its disk is lost, run QUORATE NODE REMOVE {id} and join \
-                 again without --node-id; otherwise choose another --node-id"
+                "node {id} is a member with another data directory: if its disk is lost, run QUORATE NODE \
+                 REMOVE {id} and join again without --node-id; otherwise choose another --node-id"
             ));
         }
         if id != 0 && used.contains(&id) {
             return Outcome::Refused(format!(
-                "node ID {id} belonged to a node that was removed: join without --node-id, or choose another one"
+                "node ID {id} belonged to a node that was removed: join without --node-id, or choose another \
+                 one"
             ));
         }
         let id = if id == 0 { used.last().map_or(1, |last| last + 1) } else { id };
@@ -443,8 +450,8 @@ impl Inner {
         let wanted = self.replication_factor();
         if view.voters.len() >= wanted {
             return Outcome::Failed(format!(
-                "there are {} voters, and replication-factor is {wanted}: raise it (CONFIG SET replication-factor {}), or \
-                 remove a voter",
+                "there are {} voters, and replication-factor is {wanted}: raise it (CONFIG SET \
+                 replication-factor {}), or remove a voter",
                 view.voters.len(),
                 view.voters.len() + 1
             ));
@@ -467,7 +474,8 @@ impl Inner {
         let reachable = remaining.iter().filter(is_reachable).count();
         if reachable * 2 <= remaining.len() {
             return Err(format!(
-                "only {reachable} of the {} voters that this would leave are reachable and caught up: a majority is needed",
+                "only {reachable} of the {} voters that this would leave are reachable and caught up: a \
+                 majority is needed",
                 remaining.len()
             ));
         }
@@ -475,8 +483,8 @@ impl Inner {
         for (shard, RaftView { voters, .. }) in self.placed() {
             if !voters.is_empty() && voters.iter().filter(is_reachable).count() * 2 <= voters.len() {
                 return Err(format!(
-                    "shard {shard} has no leader, because a majority of its voters is down. Start them with their data directories, or \
-                     see QUORATE RECOVER"
+                    "shard {shard} has no leader, because a majority of its voters is down. Start them with \
+                     their data directories, or see QUORATE RECOVER"
                 ));
             }
 
@@ -484,8 +492,8 @@ impl Inner {
             let reachable = remaining.iter().filter(is_reachable).count();
             if !remaining.is_empty() && reachable * 2 <= remaining.len() {
                 return Err(format!(
-                    "only {reachable} of the {} voters that this would leave in shard {shard} are reachable: a majority is needed. \
-                     Remove the unreachable nodes first",
+                    "only {reachable} of the {} voters that this would leave in shard {shard} are reachable: \
+                     a majority is needed. Remove the unreachable nodes first",
                     remaining.len()
                 ));
             }
@@ -589,7 +597,8 @@ impl Inner {
             return Ok(());
         }
         if !view.voters.contains(&self.consensus().identity().node_id()) {
-            // A leader without a vote accepts no writes. If its own switchover has changed the voters, that holds the lock.
+            // A leader without a vote accepts no writes. If its own switchover has changed the voters, that
+            // holds the lock.
             if let Ok(_one) = self.change_lock.try_lock() {
                 self.transfer(None).await;
             }
@@ -666,12 +675,13 @@ impl Inner {
         if !view.is_leader || !view.joint {
             return Ok(());
         }
-        tracing::info!(voters = ?view.voters, "completing a membership change that a previous leader started");
+        tracing::info!(voters = ?view.voters, "completing a membership change that a previous leader \
+             started");
         self.consensus().finish_change().await
     }
 
-    /// The voters to demote: readers, and those beyond `replication-factor`, furthest behind first. Never includes the leader, which first
-    /// transfers leadership if it is a reader.
+    /// The voters to demote: readers, and those beyond `replication-factor`, furthest behind first. Never
+    /// includes the leader, which first transfers leadership if it is a reader.
     async fn surplus_voters(&self, view: &RaftView) -> Vec<NodeId> {
         let me = self.consensus().identity().node_id();
         let is_reader = |id: &NodeId| view.members.get(id).is_some_and(|m| m.role == Role::Reader);
@@ -708,7 +718,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Logs an error, once each, for members whose timing parameters differ from the leader's. `said` has the values last seen.
+    /// Logs an error, once each, for members whose timing parameters differ from the leader's. `said` has the
+    /// values last seen.
     async fn compare_timing(&self, reported: &mut BTreeMap<NodeId, SharedTiming>) {
         let view = self.consensus().view();
         let (me, ours) = (self.consensus().identity().node_id(), self.consensus().timing().shared());
@@ -716,7 +727,8 @@ impl Inner {
             let Ok(probe) = self.consensus().probe(id).await else { continue };
             if reported.insert(id, probe.pace).is_none_or(|last| last != probe.pace) && probe.pace != ours {
                 tracing::error!(
-                    "node {id} has {}: the leader lease follows the shorter values, and needless elections are possible; restart it with {ours}",
+                    "node {id} has {}: the leader lease follows the shorter values, and needless elections \
+                     are possible; restart it with {ours}",
                     ours.differences(&probe.pace)
                 );
             }
@@ -753,8 +765,8 @@ impl Inner {
         self.change_voters_locked(&self.change_lock.lock().await, change, done).await
     }
 
-    /// Like `change_voters`, for a caller that holds the lock. Starts once all shards have made the previous change, and returns once they
-    /// have made this one.
+    /// Like `change_voters`, for a caller that holds the lock. Starts once all shards have made the previous
+    /// change, and returns once they have made this one.
     async fn change_voters_locked(
         &self,
         _one: &tokio::sync::MutexGuard<'_, ()>,
@@ -787,7 +799,8 @@ impl Inner {
         let caught_up = self.caught_up_nodes(&view, &voters).await;
         if caught_up.len() * 2 <= voters.len() {
             return Outcome::Failed(format!(
-                "only {} of the {} voters that this would leave are reachable and caught up: a majority is needed",
+                "only {} of the {} voters that this would leave are reachable and caught up: a majority is \
+                 needed",
                 caught_up.len(),
                 voters.len()
             ));

@@ -1,4 +1,5 @@
-//! What the console needs from the cluster: answers to the queries of other nodes, and the membership of each log.
+//! What the console needs from the cluster: answers to the queries of other nodes, and the membership of each
+//! log.
 
 use std::sync::OnceLock;
 
@@ -6,7 +7,8 @@ use quorate_replica::NodeId;
 
 use crate::membership::Cluster;
 
-/// A longer answer is dropped. It must fit into one frame of a control connection, which also carries heartbeats.
+/// A longer answer is dropped. It must fit into one frame of a control connection, which also carries
+/// heartbeats.
 const ANSWER_BYTES_MAX: usize = 128 << 10;
 
 type AnswerFn = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
@@ -31,7 +33,8 @@ pub struct LogVoters {
 }
 
 impl Cluster {
-    /// Sets the function that answers the monitoring queries of other nodes. It must not block. Only the first call has an effect.
+    /// Sets the function that answers the monitoring queries of other nodes. It must not block. Only the
+    /// first call has an effect.
     pub fn set_monitor(&self, answer: impl Fn(&str) -> Option<String> + Send + Sync + 'static) {
         let _first = self.inner.monitor.0.set(Box::new(answer));
     }

@@ -1,4 +1,5 @@
-//! Warnings about the copies of the data. A majority of votes says little about them, because a witness votes without a copy.
+//! Warnings about the copies of the data. A majority of votes says little about them, because a witness votes
+//! without a copy.
 
 use quorate_replica::{NodeId, RaftView};
 
@@ -6,7 +7,8 @@ use crate::failure_detector::Liveness;
 use crate::membership::Cluster;
 use crate::placement::replicas::list;
 
-/// The member that has the only reachable copy of a shard with a majority. Without a majority, this node may be the one that is cut off.
+/// The member that has the only reachable copy of a shard with a majority. Without a majority, this node may
+/// be the one that is cut off.
 fn only_copy(view: &RaftView, liveness: &Liveness) -> Option<NodeId> {
     liveness.with_voters(&view.voters).failures_to_spare()?;
     let mut copies = view.members.keys().filter(|id| !view.is_witness(**id) && !liveness.is_down(**id));
@@ -15,16 +17,17 @@ fn only_copy(view: &RaftView, liveness: &Liveness) -> Option<NodeId> {
 }
 
 impl Cluster {
-    /// Warns if a witness leads while a data voter is down. That voter may be the only node with the current data.
+    /// Warns if a witness leads while a data voter is down. That voter may be the only node with the current
+    /// data.
     pub(crate) fn leading_witness_warning(&self, liveness: &Liveness) -> Option<String> {
         self.groups().iter().find_map(|group| {
             let view = group.view();
             let witness = view.leader.filter(|id| view.is_witness(*id) && !liveness.is_down(*id))?;
             let absent = view.voters.iter().find(|id| !view.is_witness(**id) && liveness.is_down(**id))?;
             Some(format!(
-                "no answer from voter {absent}, which may have the only current copy of shard {}: witness {witness} leads, and nothing \
-                 is answered until a node with data has caught up. If this lasts, start node {absent} with its data directory. If that \
-                 is lost, see QUORATE RECOVER",
+                "no answer from voter {absent}, which may have the only current copy of shard {}: witness \
+                 {witness} leads, and nothing is answered until a node with data has caught up. If this \
+                 lasts, start node {absent} with its data directory. If that is lost, see QUORATE RECOVER",
                 group.shard().number()
             ))
         })

@@ -1,7 +1,8 @@
-//! Rolling upgrades: the cluster version (`level` in the code) is raised once every member's binary supports a newer one.
+//! Rolling upgrades: the cluster version (`level` in the code) is raised once every member's binary supports
+//! a newer one.
 //!
-//! Until then, nothing is written that the older release cannot read, so each node can be downgraded. A member that is down blocks the
-//! upgrade, because its version on return is unknown.
+//! Until then, nothing is written that the older release cannot read, so each node can be downgraded. A
+//! member that is down blocks the upgrade, because its version on return is unknown.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -23,8 +24,8 @@ pub(crate) struct Upgrade {
     pub(crate) after: Mutex<Option<Duration>>,
     /// Since when they have supported it, as far as this leader knows.
     since: Mutex<Option<Instant>>,
-    /// A term, and the last log index when its leader first checked. Until that index is applied, the leader does not know the cluster
-    /// version or which nodes may join (R88).
+    /// A term, and the last log index when its leader first checked. Until that index is applied, the leader
+    /// does not know the cluster version or which nodes may join (R88).
     term_start: Mutex<Option<(u64, u64)>>,
 }
 
@@ -59,7 +60,8 @@ impl Inner {
         }
     }
 
-    /// The highest cluster version that all members support. The error explains why it is not newer than the current one.
+    /// The highest cluster version that all members support. The error explains why it is not newer than the
+    /// current one.
     async fn next_level(&self, view: &RaftView) -> Result<u16, String> {
         let (consensus, identity) = (self.consensus(), self.consensus().identity());
         let (level, newest) = (consensus.level(), identity.max_level());
@@ -107,7 +109,8 @@ impl Inner {
             Some(Duration::ZERO) => match self.raise().await {
                 Ok(level) => tracing::info!(
                     level,
-                    "upgraded the cluster version: nodes can no longer be downgraded to a release that does not support it"
+                    "upgraded the cluster version: nodes can no longer be downgraded to a release that does \
+                     not support it"
                 ),
                 Err(why) => tracing::warn!("could not upgrade the cluster version yet: {why:?}"),
             },
@@ -118,7 +121,8 @@ impl Inner {
                     tracing::info!(
                         next,
                         ?left,
-                        "all nodes support a newer cluster version: QUORATE UPGRADE shows when it will be activated"
+                        "all nodes support a newer cluster version: QUORATE UPGRADE shows when it will be \
+                         activated"
                     );
                 }
             }
@@ -132,14 +136,15 @@ impl Inner {
         Some(after.saturating_sub(since.map_or(Duration::ZERO, |since| since.elapsed())))
     }
 
-    /// Raises the cluster version. Holds the membership lock while it checks and raises, so that no node with an older binary can join in
-    /// between (R88).
+    /// Raises the cluster version. Holds the membership lock while it checks and raises, so that no node with
+    /// an older binary can join in between (R88).
     async fn raise(&self) -> Result<u16, Outcome> {
         let _one = self.change_lock.lock().await;
         let view = self.catch_up().await?;
         let next = self.next_level(&view).await.map_err(Outcome::Failed)?;
         self.consensus().raise_level(next).await;
-        // Keep the lock until the entry is applied. A joining node waits for that, or for a new leader, which first applies its whole log.
+        // Keep the lock until the entry is applied. A joining node waits for that, or for a new leader, which
+        // first applies its whole log.
         while self.consensus().level() < next {
             clock::sleep(POLL_INTERVAL).await;
             let now = self.consensus().view();
@@ -175,8 +180,8 @@ impl Inner {
             None => "with QUORATE UPGRADE NOW".to_owned(),
         };
         Outcome::Done(format!(
-            "level {level}: all nodes know level {next}, which comes into force {when}; until then each node can go back to the \
-             version that it had"
+            "level {level}: all nodes know level {next}, which comes into force {when}; until then each node \
+             can go back to the version that it had"
         ))
     }
 }

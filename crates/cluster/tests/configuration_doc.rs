@@ -14,6 +14,7 @@ fn the_document_follows_the_table() {
     let document = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         document == markdown(),
-        "docs/reference/parameters.md is out of date: UPDATE_DOCS=1 cargo test -p quorate-cluster --test configuration_doc"
+        "docs/reference/parameters.md is out of date: UPDATE_DOCS=1 cargo test -p quorate-cluster --test \
+         configuration_doc"
     );
 }

@@ -1,4 +1,5 @@
-//! Simulator tests of administrative commands and client guarantees: membership, leadership, transactions and large values.
+//! Simulator tests of administrative commands and client guarantees: membership, leadership, transactions and
+//! large values.
 
 use std::time::Duration;
 
@@ -139,7 +140,8 @@ fn transactions_see_what_they_watch_on_every_node_and_across_a_failover() {
     for (at, by) in [(first, other), (other, first), (other, other)] {
         let mut watching = c.connect(at);
         assert_eq!(call(&mut c, &mut watching, "SET balance 10"), ok());
-        // Without interference, the whole transaction executes, including commands that the session handles locally.
+        // Without interference, the whole transaction executes, including commands that the session handles
+        // locally.
         assert_eq!(call(&mut c, &mut watching, "WATCH balance missing"), ok());
         assert_eq!(call(&mut c, &mut watching, "MULTI"), ok());
         for line in ["INCRBY balance 5", "GET balance", "PING", "SELECT 0"] {
@@ -177,8 +179,8 @@ fn transactions_see_what_they_watch_on_every_node_and_across_a_failover() {
     assert_eq!(ask(&mut c, first, "GET done"), Value::Bulk("1".into()));
 }
 
-/// A value of several megabytes takes a special path at each step: it is copied in chunks, gets its own batch, is shared between the bus
-/// and the log, and is split into frames (R20, R21).
+/// A value of several megabytes takes a special path at each step: it is copied in chunks, gets its own
+/// batch, is shared between the bus and the log, and is split into frames (R20, R21).
 #[test]
 fn large_values_come_whole_to_every_node_and_leave_nothing_behind() {
     let mut c = SimCluster::new(31, 3);

@@ -1,4 +1,5 @@
-//! Simulator tests of rolling upgrades: the cluster version changes only after all nodes run the newer release.
+//! Simulator tests of rolling upgrades: the cluster version changes only after all nodes run the newer
+//! release.
 
 use std::time::Duration;
 

@@ -18,8 +18,8 @@ use crate::value::Value;
 /// The byte strings that make up a value. Their order depends only on the logical contents (R11).
 pub type Fields<'a> = Box<dyn Iterator<Item = Cow<'a, [u8]>> + 'a>;
 
-/// A value that serializes to a sequence of byte strings, called fields: the elements of a list, or the alternating field names and values
-/// of a hash. The fields and the layout describe the value completely.
+/// A value that serializes to a sequence of byte strings, called fields: the elements of a list, or the
+/// alternating field names and values of a hash. The fields and the layout describe the value completely.
 pub trait Collection {
     /// The part of the encoding that a client can observe or that affects later commands.
     fn layout(&self) -> u8;
@@ -27,7 +27,8 @@ pub trait Collection {
     /// The number of fields.
     fn field_count(&self) -> usize;
 
-    /// Iterates over the fields from index `start`. Seeking takes at most logarithmic time, or a few microseconds.
+    /// Iterates over the fields from index `start`. Seeking takes at most logarithmic time, or a few
+    /// microseconds.
     fn fields_from(&self, start: usize) -> Fields<'_>;
 }
 
@@ -36,7 +37,8 @@ pub trait Builder: Send + Sync {
     /// Adds the next field. Returns false if the field is invalid for this type.
     fn push(&mut self, field: &[u8]) -> bool;
 
-    /// Returns the value, or `None` if the fields are invalid for `layout`. Only a stream or a job queue may be empty.
+    /// Returns the value, or `None` if the fields are invalid for `layout`. Only a stream or a job queue may
+    /// be empty.
     fn finish(self: Box<Self>, layout: u8) -> Option<Value>;
 }
 

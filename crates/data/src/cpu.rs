@@ -2,8 +2,8 @@
 
 #![allow(unsafe_code, reason = "calling a function with target features needs a check at run time")]
 
-/// Runs `work`, with AVX2 if the CPU has it. Only code that is inlined gains, so mark the closure `#[inline(always)]`. The result of integer
-/// arithmetic is the same either way.
+/// Runs `work`, with AVX2 if the CPU has it. Only code that is inlined gains, so mark the closure
+/// `#[inline(always)]`. The result of integer arithmetic is the same either way.
 #[inline]
 pub fn with_wide_vectors<T>(work: impl FnOnce() -> T) -> T {
     #[cfg(target_arch = "x86_64")]

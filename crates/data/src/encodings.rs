@@ -8,7 +8,8 @@ use crate::types::list::ListpackLimit;
 /// The low bits of a hash, which are always zero. Hash tables store the position of a record in them.
 pub const SLOT_MASK: u64 = 0xffff;
 
-/// The encoding thresholds and the hash key. OBJECT ENCODING exposes their effect, so they change only through the log (R12).
+/// The encoding thresholds and the hash key. OBJECT ENCODING exposes their effect, so they change only
+/// through the log (R12).
 #[derive(Clone, Copy, Debug)]
 pub struct EncodingRules {
     /// The cluster-wide secret key of [`Self::hash`].
@@ -57,7 +58,8 @@ impl EncodingRules {
         ("hll-sparse-max-bytes", 3000),
     ];
 
-    /// Builds the rules of a cluster with the secret `hash_key`. `set` returns the value of a setting, if it has been set.
+    /// Builds the rules of a cluster with the secret `hash_key`. `set` returns the value of a setting, if it
+    /// has been set.
     #[must_use]
     pub fn new<'a>(hash_key: [u8; 16], set: impl Fn(&str) -> Option<&'a [u8]>) -> Self {
         let number = |name: &str| {
@@ -83,7 +85,8 @@ impl EncodingRules {
         }
     }
 
-    /// Hashes a key or a member. The hash is keyed, so clients cannot craft collisions. Its low bits, [`SLOT_MASK`], are zero.
+    /// Hashes a key or a member. The hash is keyed, so clients cannot craft collisions. Its low bits,
+    /// [`SLOT_MASK`], are zero.
     #[inline]
     #[must_use]
     pub fn hash(&self, bytes: &[u8]) -> u64 {

@@ -51,7 +51,8 @@ impl CommandError {
         Self(Cow::Borrowed(text))
     }
 
-    /// Creates an error with a text built at run time. CR and LF, which RESP does not allow in an error, become spaces.
+    /// Creates an error with a text built at run time. CR and LF, which RESP does not allow in an error,
+    /// become spaces.
     #[must_use]
     pub fn new(text: String) -> Self {
         if text.contains(['\r', '\n']) {

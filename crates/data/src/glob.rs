@@ -1,12 +1,13 @@
 //! Glob patterns, as used by KEYS, SCAN, PSUBSCRIBE and ACLs.
 //!
-//! `*` matches any bytes, `?` any one byte, and `[a-z]` and `[^a]` one byte inside or outside a class. `\` escapes the next byte. Every
-//! element except `*` consumes exactly one byte, so the matcher backtracks only to the last `*` and needs no recursion. Its worst case is
-//! O(pattern × text).
+//! `*` matches any bytes, `?` any one byte, and `[a-z]` and `[^a]` one byte inside or outside a class. `\`
+//! escapes the next byte. Every element except `*` consumes exactly one byte, so the matcher backtracks only
+//! to the last `*` and needs no recursion. Its worst case is O(pattern × text).
 //!
-//! To defeat pathological patterns (`*aaaa...b`), backtracking stops after a few steps per byte, and a second matcher (`parts`) starts
-//! over. It runs in O(pattern + text), unless a long stretch between two `*` mixes literals with `?` or classes (`*?a?a?a...`). That case
-//! costs pattern × text / 64 word operations. Steps are counted, and the match fails with [`TooComplex`] before it causes a noticeable delay.
+//! To defeat pathological patterns (`*aaaa...b`), backtracking stops after a few steps per byte, and a second
+//! matcher (`parts`) starts over. It runs in O(pattern + text), unless a long stretch between two `*` mixes
+//! literals with `?` or classes (`*?a?a?a...`). That case costs pattern × text / 64 word operations. Steps
+//! are counted, and the match fails with [`TooComplex`] before it causes a noticeable delay.
 
 mod parts;
 
@@ -28,8 +29,8 @@ const COMPILE_STEPS_PER_BYTE: usize = 8;
 const STEPS_PER_PATTERN_BYTE: usize = 2 * COMPILE_STEPS_PER_BYTE;
 /// The longest pattern that is compiled. The compiled form takes about 50 bytes of memory per pattern byte.
 const PARTS_BYTES_MAX: usize = 1 << 20;
-/// The longest stretch between two `*` that mixes literals with `?` or classes and still works for a text of any length. It takes one
-/// machine word per 64 bytes.
+/// The longest stretch between two `*` that mixes literals with `?` or classes and still works for a text of
+/// any length. It takes one machine word per 64 bytes.
 const MIXED_MAX: usize = 1024;
 
 /// The match exceeded its step budget. Only pathological patterns do.
@@ -42,13 +43,15 @@ impl From<TooComplex> for CommandError {
     }
 }
 
-/// Whether all of `text` matches `pattern`. [`TooComplex`] counts as no match. It cannot occur if the pattern [`is_bounded`].
+/// Whether all of `text` matches `pattern`. [`TooComplex`] counts as no match. It cannot occur if the pattern
+/// [`is_bounded`].
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     Glob::for_single_match(pattern, text).matches(text) == Ok(true)
 }
 
-/// Whether the pattern matches `prefix` and ends with a wildcard `*`. It then matches every text with that prefix.
+/// Whether the pattern matches `prefix` and ends with a wildcard `*`. It then matches every text with that
+/// prefix.
 #[must_use]
 pub fn covers_prefix(pattern: &[u8], prefix: &[u8]) -> bool {
     let mut last = pattern;
@@ -91,7 +94,8 @@ impl<'a> Glob<'a> {
         Self { budget: Cell::new(budget), ..Self::new(pattern) }
     }
 
-    /// Creates a pattern that ignores ASCII case. As in Redis, an escaped byte within brackets stays case-sensitive.
+    /// Creates a pattern that ignores ASCII case. As in Redis, an escaped byte within brackets stays
+    /// case-sensitive.
     #[must_use]
     pub fn ignoring_case(pattern: &'a [u8]) -> Self {
         Self { ignore_case: true, ..Self::new(pattern) }
@@ -143,8 +147,8 @@ impl<'a> Glob<'a> {
     }
 }
 
-/// The backtracking matcher. Returns the result, or `None` after more than `steps_max` steps, and the number of steps taken. The limit is
-/// checked only on a mismatch, so the count can exceed it.
+/// The backtracking matcher. Returns the result, or `None` after more than `steps_max` steps, and the number
+/// of steps taken. The limit is checked only on a mismatch, so the count can exceed it.
 fn match_backtracking(
     steps_max: usize,
     pattern: &[u8],
@@ -182,7 +186,8 @@ fn match_backtracking(
     (Some(pattern[at_pattern..].iter().all(|byte| *byte == b'*')), steps)
 }
 
-/// Whether the first element of the pattern, which is not `*`, matches `byte`. Also returns the length of the element.
+/// Whether the first element of the pattern, which is not `*`, matches `byte`. Also returns the length of the
+/// element.
 fn match_one(pattern: &[u8], byte: u8, ignore_case: bool) -> (bool, usize) {
     let fold = |byte: u8| if ignore_case { byte.to_ascii_lowercase() } else { byte };
     match pattern {
@@ -197,8 +202,8 @@ fn match_one(pattern: &[u8], byte: u8, ignore_case: bool) -> (bool, usize) {
     }
 }
 
-/// Whether the class after a `[` contains `byte`. Also returns the length of the class, including the `]`. An unclosed class extends to the
-/// end of the pattern.
+/// Whether the class after a `[` contains `byte`. Also returns the length of the class, including the `]`. An
+/// unclosed class extends to the end of the pattern.
 fn match_set(set: &[u8], byte: u8, ignore_case: bool) -> (bool, usize) {
     let fold = |byte: u8| if ignore_case { byte.to_ascii_lowercase() } else { byte };
     let mut found = false;
@@ -359,7 +364,8 @@ mod tests {
         let results: Vec<_> = (0..40).map(|_| glob.matches(&text[..10_100])).collect();
         assert_eq!(results[0], Ok(false));
         assert_eq!(results[39], Err(TooComplex));
-        // A match that succeeds or fails quickly needs no shared budget, so it works after the budget is spent.
+        // A match that succeeds or fails quickly needs no shared budget, so it works after the budget is
+        // spent.
         for glob in [glob, Glob::new(&hard)] {
             assert_eq!(glob.matches(b"xyz"), Ok(false));
             assert_eq!(glob.matches(&[&b"a".repeat(10_001)[..], b"b"].concat()), Ok(true));

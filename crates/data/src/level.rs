@@ -1,10 +1,12 @@
 //! The cluster version (`level`): the version of the command semantics that is in effect (R12, R84, R85).
 //!
-//! Replies and effects go into the digest that replicas compare, so all replicas of a log must execute each entry identically, whatever
-//! binary they run. Every change of semantics is therefore a feature flag in [`Behaviour`], enabled from some cluster version on.
+//! Replies and effects go into the digest that replicas compare, so all replicas of a log must execute each
+//! entry identically, whatever binary they run. Every change of semantics is therefore a feature flag in
+//! [`Behaviour`], enabled from some cluster version on.
 //!
-//! The cluster version is replicated state. A log entry raises it once all members support the next version, and it never decreases. A
-//! binary implements every version from [`OLDEST`] on exactly as the releases of that version did.
+//! The cluster version is replicated state. A log entry raises it once all members support the next version,
+//! and it never decreases. A binary implements every version from [`OLDEST`] on exactly as the releases of
+//! that version did.
 
 /// The oldest cluster version that this binary supports. Clusters created by release 9da9938 start at it.
 pub const OLDEST: u16 = 5;
@@ -17,31 +19,34 @@ pub const NEWEST: u16 = 9;
 pub struct Behaviour {
     /// The cluster version.
     pub level: u16,
-    /// Only the code of an error reply goes into the running digest, so its text can change without a new cluster version. Error texts that
-    /// a script can see cannot.
+    /// Only the code of an error reply goes into the running digest, so its text can change without a new
+    /// cluster version. Error texts that a script can see cannot.
     pub hashes_error_codes: bool,
-    /// The gateway node of a blocked client fetches the data that arrives for it, so a dead node consumes nothing. When off, an entry from
-    /// any node hands the data to the client.
+    /// The gateway node of a blocked client fetches the data that arrives for it, so a dead node consumes
+    /// nothing. When off, an entry from any node hands the data to the client.
     pub blocked_clients_fetch: bool,
     /// RESTORE and FUNCTION RESTORE limit the decompressed size of a payload.
     pub limits_decompression: bool,
-    /// The lag of a consumer group is counted. When off, it is derived from counters and can be wrong after entries are deleted.
+    /// The lag of a consumer group is counted. When off, it is derived from counters and can be wrong after
+    /// entries are deleted.
     pub counts_lag: bool,
     /// The EVAL script cache keeps the scripts that are in use. When off, it evicts the oldest script.
     pub keeps_used_scripts: bool,
-    /// State shared between scripts is read-only, all work of a script is charged in proportion to its cost, and memory addresses are
-    /// hidden. A function library is loaded once instead of for each call.
+    /// State shared between scripts is read-only, all work of a script is charged in proportion to its cost,
+    /// and memory addresses are hidden. A function library is loaded once instead of for each call.
     pub isolates_scripts: bool,
-    /// A Lua number of 2^63 or more keeps its value as a command argument. When off, it is clamped to the largest integer.
+    /// A Lua number of 2^63 or more keeps its value as a command argument. When off, it is clamped to the
+    /// largest integer.
     pub keeps_large_numbers: bool,
     /// The part of a reply beyond the size limit is not written, hashed or passed to a script.
     pub bounds_replies: bool,
     /// Scripts may call INFO and similar commands. The reply contains only what is the same on all replicas.
     pub scripts_may_call_info: bool,
-    /// The writes of scripts go into the running digest, so a divergence is detected at the entry that caused it.
+    /// The writes of scripts go into the running digest, so a divergence is detected at the entry that caused
+    /// it.
     pub hashes_script_writes: bool,
-    /// ACL checks use the keys that a command really accesses. When off, a key named like an option can be mistaken for that option, and
-    /// vice versa.
+    /// ACL checks use the keys that a command really accesses. When off, a key named like an option can be
+    /// mistaken for that option, and vice versa.
     pub finds_keys_as_commands_do: bool,
     /// `ONCE session n` makes the enclosing transaction idempotent.
     pub supports_once: bool,
@@ -49,67 +54,80 @@ pub struct Behaviour {
     pub supports_set_conditions: bool,
     /// An entry reclaims expired keys in proportion to its size. When off, it reclaims up to 1,000.
     pub reclaims_in_proportion: bool,
-    /// Entries may carry the subscriber count of a channel, which PUBLISH returns inside transactions and scripts.
+    /// Entries may carry the subscriber count of a channel, which PUBLISH returns inside transactions and
+    /// scripts.
     pub counts_subscribers: bool,
     /// The cluster may have more than one shard.
     pub supports_shards: bool,
-    /// Existing commands accept the options that Redis added after 7.2, RESTORE accepts newer payloads, and the reported Redis version is
-    /// 7.4.
+    /// Existing commands accept the options that Redis added after 7.2, RESTORE accepts newer payloads, and
+    /// the reported Redis version is 7.4.
     pub follows_later_redis: bool,
-    /// The running digest hashes the reply of each element by itself, so that elements can be executed in parallel.
+    /// The running digest hashes the reply of each element by itself, so that elements can be executed in
+    /// parallel.
     pub hashes_elements_apart: bool,
     /// ONCE sessions and cache leases belong to a user, are bounded per user, and are removed with that user.
     pub owns_sessions: bool,
-    /// Jobs with CALL are bounded per user, pause while their user is disabled or lacks the permission, and are removed with that user.
+    /// Jobs with CALL are bounded per user, pause while their user is disabled or lacks the permission, and
+    /// are removed with that user.
     pub owns_jobs: bool,
-    /// Change data capture belongs to a user, pauses while that user is disabled or lacks the permission, and ends with that user.
+    /// Change data capture belongs to a user, pauses while that user is disabled or lacks the permission, and
+    /// ends with that user.
     pub owns_captures: bool,
     /// DUMP and RESTORE transfer queues, and the idempotent producers of streams.
     pub dumps_every_type: bool,
     /// Commands added since Redis 7.2 agree with Redis 8.8 in their key flags and edge cases.
     pub follows_redis_8_8: bool,
-    /// Due jobs share one work budget per entry, and queues take turns. A failed saga step is rolled back. Two jobs with the same name
-    /// never overlap.
+    /// Due jobs share one work budget per entry, and queues take turns. A failed saga step is rolled back.
+    /// Two jobs with the same name never overlap.
     pub schedules_jobs_fairly: bool,
-    /// Queues have results, progress, rate limits and dependencies, and a schedule can be cancelled while it runs. CRON has the time zones
-    /// of release 2026f of the IANA database.
+    /// Queues have results, progress, rate limits and dependencies, and a schedule can be cancelled while it
+    /// runs. CRON has the time zones of release 2026f of the IANA database.
     pub supports_job_workflows: bool,
     /// BITOP has DIFF, DIFF1, ANDOR and ONE, GEOSEARCH has BYPOLYGON, and FLUSHALL and FLUSHDB have SLOTS.
     pub has_newer_options: bool,
     /// A timer that falls due while its key or shard is locked fires when the lock is released.
     pub keeps_timers: bool,
-    /// Change data capture respects `maxmemory`, reports every gap to subscribers, and sends only strings to an origin.
+    /// Change data capture respects `maxmemory`, reports every gap to subscribers, and sends only strings to
+    /// an origin.
     pub bounds_captures: bool,
-    /// A command wrapped in ONCE is admitted as it would be alone, and a command that cannot block is refused before it changes anything.
+    /// A command wrapped in ONCE is admitted as it would be alone, and a command that cannot block is refused
+    /// before it changes anything.
     pub checks_nested_commands: bool,
     /// Shards may share one log.
     pub shares_logs: bool,
     /// A slot migration locks only the slots that move, and a non-hosting node reads without log entries.
     pub scales_out: bool,
-    /// Members may name a region, a takeover skips fencing tokens, and the cluster may be one of several active-active regions.
+    /// Members may name a region, a takeover skips fencing tokens, and the cluster may be one of several
+    /// active-active regions.
     pub supports_regions: bool,
-    /// Every forced recovery starts a timeline, and the first entry of a timeline derives the fencing tokens from its time.
+    /// Every forced recovery starts a timeline, and the first entry of a timeline derives the fencing tokens
+    /// from its time.
     pub forks_by_timeline: bool,
-    /// The size limits of apply depend only on the contents of values, and a reply is measured before it is built.
+    /// The size limits of apply depend only on the contents of values, and a reply is measured before it is
+    /// built.
     pub measures_contents: bool,
-    /// The job budget counts ZRANGESTORE and similar commands, and QJOB RETRY treats RESTORE-ASKING like RESTORE.
+    /// The job budget counts ZRANGESTORE and similar commands, and QJOB RETRY treats RESTORE-ASKING like
+    /// RESTORE.
     pub classifies_all_jobs: bool,
-    /// Active-active regions follow the merge rule of each command, list the removals that lose, exchange ONCE results, messages and
-    /// captures, and install a rebuild in slices. A fork ends the membership.
+    /// Active-active regions follow the merge rule of each command, list the removals that lose, exchange
+    /// ONCE results, messages and captures, and install a rebuild in slices. A fork ends the membership.
     pub follows_merge_rules: bool,
-    /// A JSON write in an active-active region is conditional if its evaluation has passed a filter or an array position. When off, that
-    /// is guessed from the text of its path.
+    /// A JSON write in an active-active region is conditional if its evaluation has passed a filter or an
+    /// array position. When off, that is guessed from the text of its path.
     pub evaluates_conditions: bool,
-    /// A changeset delimits each transaction and names the keys that it has read, for the replay of void writes.
+    /// A changeset delimits each transaction and names the keys that it has read, for the replay of void
+    /// writes.
     pub notes_reads: bool,
-    /// WATCH of a reserved key name covers a user, a setting, a library or an index, for the replay of lost writes.
+    /// WATCH of a reserved key name covers a user, a setting, a library or an index, for the replay of lost
+    /// writes.
     pub watches_definitions: bool,
     /// A snapshot has the keyspace versions of forks and of changesets, for the replay of lost writes.
     pub saves_fork_versions: bool,
-    /// Jobs have UIDs, task names, their own limits and traces. Claims can be repeated and started, results stay for dependents, and
-    /// transactions can roll back.
+    /// Jobs have UIDs, task names, their own limits and traces. Claims can be repeated and started, results
+    /// stay for dependents, and transactions can roll back.
     pub identifies_jobs: bool,
-    /// JSON documents, Bloom filters and cuckoo filters exist, with their payloads, modules and ACL categories.
+    /// JSON documents, Bloom filters and cuckoo filters exist, with their payloads, modules and ACL
+    /// categories.
     pub has_module_types: bool,
     /// JSON paths decode the escapes of RFC 9535, and a filter selects nothing in a scalar.
     pub follows_rfc_9535: bool,
@@ -117,28 +135,34 @@ pub struct Behaviour {
     pub has_search: bool,
     /// The cursors of SCAN, its variants and FT.CURSOR fit 31 bits.
     pub has_short_cursors: bool,
-    /// A job fails if a UID in its `AFTER` names a job that was lost, and its inputs keep the order of `AFTER`.
+    /// A job fails if a UID in its `AFTER` names a job that was lost, and its inputs keep the order of
+    /// `AFTER`.
     pub checks_dependencies: bool,
-    /// A paused queue does not repeat the claims of a `REQUEST`, so a reply with jobs shows that the queue was not paused.
+    /// A paused queue does not repeat the claims of a `REQUEST`, so a reply with jobs shows that the queue
+    /// was not paused.
     pub pauses_repeated_claims: bool,
-    /// In a script, INFO has `cluster_enabled` and the real `avg_ttl`, and CLUSTER fails as on a standalone server.
+    /// In a script, INFO has `cluster_enabled` and the real `avg_ttl`, and CLUSTER fails as on a standalone
+    /// server.
     pub extends_script_info: bool,
     /// Every command is charged for its work and its memory, and a request beyond its limits fails.
     pub charges_commands: bool,
-    /// ONCE sessions, cache leases, blocked commands, scripts and users are each limited to a share of `maxmemory`.
+    /// ONCE sessions, cache leases, blocked commands, scripts and users are each limited to a share of
+    /// `maxmemory`.
     pub bounds_bookkeeping: bool,
-    /// A change of a stream retries only one of the equal group readers that find nothing, and ACL SETUSER checks the cache leases only
-    /// if its user has any.
+    /// A change of a stream retries only one of the equal group readers that find nothing, and ACL SETUSER
+    /// checks the cache leases only if its user has any.
     pub skips_unaffected_state: bool,
-    /// The leader of a log executes the commands of other nodes' transactions on its large values, and validates their reads without locks.
+    /// The leader of a log executes the commands of other nodes' transactions on its large values, and
+    /// validates their reads without locks.
     pub answers_remote_calls: bool,
-    /// A Lua number becomes the shortest command argument that has its value, and a whole number in the field `double` of a result is a
-    /// double. When off, 0.1 has 17 digits, and such a result is an empty array.
+    /// A Lua number becomes the shortest command argument that has its value, and a whole number in the field
+    /// `double` of a result is a double. When off, 0.1 has 17 digits, and such a result is an empty array.
     pub converts_numbers_as_redis: bool,
 }
 
 impl Behaviour {
-    /// The Redis version reported to clients and scripts. It stays below 8.0, where client libraries would expect all modules of that version.
+    /// The Redis version reported to clients and scripts. It stays below 8.0, where client libraries would
+    /// expect all modules of that version.
     #[must_use]
     pub fn redis_version(&self) -> &'static str {
         if self.follows_later_redis { "7.4.0" } else { "7.2.0" }

@@ -1,10 +1,10 @@
 //! Redis's listpack format: a compact sequence of short strings and integers.
 //!
-//! Stream nodes are stored as listpacks, because the size of a node decides where the next one starts, which `XTRIM ~` exposes. `DUMP` and
-//! `RESTORE` use the format for the other types as well.
+//! Stream nodes are stored as listpacks, because the size of a node decides where the next one starts, which
+//! `XTRIM ~` exposes. `DUMP` and `RESTORE` use the format for the other types as well.
 //!
-//! An element consists of an encoding header, the data, and the length of both (the backlen), which can be read backwards. Multi-byte
-//! numbers are little-endian.
+//! An element consists of an encoding header, the data, and the length of both (the backlen), which can be
+//! read backwards. Multi-byte numbers are little-endian.
 //!
 //! | header | element |
 //! |---|---|
@@ -230,8 +230,8 @@ fn backlen_size(len: usize) -> usize {
     }
 }
 
-/// Encodes the backlen of an element of `len` bytes, and returns the buffer and the number of bytes used. Each byte holds 7 bits, high bits
-/// first. All bytes but the first have their top bit set.
+/// Encodes the backlen of an element of `len` bytes, and returns the buffer and the number of bytes used.
+/// Each byte holds 7 bits, high bits first. All bytes but the first have their top bit set.
 fn encode_backlen(len: usize) -> ([u8; 5], usize) {
     let count = backlen_size(len);
     let mut bytes = [0; 5];
@@ -242,8 +242,8 @@ fn encode_backlen(len: usize) -> ([u8; 5], usize) {
     (bytes, count)
 }
 
-/// The length of the element at offset `at`, without its backlen. `None` at the end marker, or if the element header is invalid or
-/// truncated.
+/// The length of the element at offset `at`, without its backlen. `None` at the end marker, or if the element
+/// header is invalid or truncated.
 fn encoded_len(pack: &[u8], at: usize) -> Option<usize> {
     Some(match *pack.get(at)? {
         0..0x80 => 1,

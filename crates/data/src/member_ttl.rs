@@ -1,7 +1,7 @@
 //! Member TTLs: the operations that hashes, sets and sorted sets share for members that expire.
 //!
-//! Only the large encoding of each type stores expiry times, so small values pay nothing for them. Removing a member also removes its TTL.
-//! In a snapshot, a value with TTLs has its own type tag and these fields:
+//! Only the large encoding of each type stores expiry times, so small values pay nothing for them. Removing a
+//! member also removes its TTL. In a snapshot, a value with TTLs has its own type tag and these fields:
 //!
 //! ```text
 //! (expiry time u64, member) for each member with a TTL, earliest first; an empty field; the fields of the plain type
@@ -66,7 +66,8 @@ impl Value {
         }
     }
 
-    /// Sets the expiry time of a member. Returns false if the member does not exist or the time is out of range.
+    /// Sets the expiry time of a member. Returns false if the member does not exist or the time is out of
+    /// range.
     pub fn set_expiry(&mut self, rules: &EncodingRules, member: &[u8], expires_at_ms: u64) -> bool {
         EXPIRY_RANGE_MS.contains(&expires_at_ms)
             && self.has_member(rules, member)

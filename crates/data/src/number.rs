@@ -1,10 +1,10 @@
 //! Number parsing and formatting, compatible with Redis.
 //!
-//! The module uses only integer arithmetic and correctly rounded conversions, never the platform's libm or `long double`. A number
-//! therefore has the same bits and the same text on every machine (R12).
+//! The module uses only integer arithmetic and correctly rounded conversions, never the platform's libm or
+//! `long double`. A number therefore has the same bits and the same text on every machine (R12).
 //!
-//! `scan` parses the `strtod` grammar, `rounding` rounds to a binary format, `float` handles `double`, and `extended` emulates 80-bit
-//! floats.
+//! `scan` parses the `strtod` grammar, `rounding` rounds to a binary format, `float` handles `double`, and
+//! `extended` emulates 80-bit floats.
 
 mod extended;
 mod float;

@@ -1,7 +1,8 @@
 //! A short sequence of byte strings in a single allocation.
 //!
-//! Small lists, sets, hashes and sorted sets use it where Redis uses a listpack: a linear scan is cheaper than chasing pointers, and there
-//! is almost no overhead. The strings keep their insertion order. That order is part of the state, and snapshots preserve it (R11).
+//! Small lists, sets, hashes and sorted sets use it where Redis uses a listpack: a linear scan is cheaper
+//! than chasing pointers, and there is almost no overhead. The strings keep their insertion order. That order
+//! is part of the state, and snapshots preserve it (R11).
 
 use std::{
     fmt,
@@ -11,7 +12,8 @@ use std::{
 use quorate_memory::{Footprint, Mover, Visitor};
 use smallvec::SmallVec;
 
-/// A count followed by length-prefixed strings. A count or length takes 1 byte below 128, and 5 bytes otherwise.
+/// A count followed by length-prefixed strings. A count or length takes 1 byte below 128, and 5 bytes
+/// otherwise.
 ///
 /// There is no spare capacity, because small values are numerous and reallocating costs no more than a scan.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -47,7 +49,8 @@ impl Packed {
         Self(bytes)
     }
 
-    /// Returns the allocation. It is empty if there are no strings. Otherwise its first byte is at most [`FIRST_BYTE_MAX`].
+    /// Returns the allocation. It is empty if there are no strings. Otherwise its first byte is at most
+    /// [`FIRST_BYTE_MAX`].
     pub fn into_bytes(self) -> Box<[u8]> {
         self.0
     }
@@ -84,7 +87,8 @@ impl Packed {
         strings
     }
 
-    /// The index of the first string that equals `wanted`, checking every `step`-th string from index `first`.
+    /// The index of the first string that equals `wanted`, checking every `step`-th string from index
+    /// `first`.
     pub fn find(&self, wanted: &[u8], first: usize, step: usize) -> Option<usize> {
         let mut candidate = first;
         for (index, string) in self.iter().enumerate() {
@@ -111,7 +115,8 @@ impl Packed {
         self.put(end..end, 0, &[string]);
     }
 
-    /// Like [`Self::push`], for untrusted input. Returns false if the length or the count would exceed 32 bits.
+    /// Like [`Self::push`], for untrusted input. Returns false if the length or the count would exceed 32
+    /// bits.
     pub fn push_checked(&mut self, string: &[u8]) -> bool {
         let fits = u32::try_from(string.len()).is_ok() && self.len() < u32::MAX as usize;
         if fits {

@@ -2,8 +2,9 @@
 
 /// A pseudo-random generator whose output depends only on its seed, on every machine and in every release.
 ///
-/// The algorithm is SplitMix64 (Steele, Lea, Flood: "Fast Splittable Pseudorandom Number Generators", OOPSLA 2014). It is part of the log's
-/// semantics (R12), so it is implemented here and not taken from a crate that could change it.
+/// The algorithm is SplitMix64 (Steele, Lea, Flood: "Fast Splittable Pseudorandom Number Generators", OOPSLA
+/// 2014). It is part of the log's semantics (R12), so it is implemented here and not taken from a crate that
+/// could change it.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
@@ -29,7 +30,8 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A uniformly distributed number in `0..bound` (Lemire, "Fast Random Integer Generation in an Interval", 2019).
+    /// A uniformly distributed number in `0..bound` (Lemire, "Fast Random Integer Generation in an Interval",
+    /// 2019).
     ///
     /// # Panics
     /// If `bound` is 0.

@@ -1,13 +1,16 @@
 //! Redis's RDB serialization: the payloads of `DUMP` and `RESTORE`.
 //!
-//! A payload consists of a type byte, the value, the RDB version (2 bytes) and a CRC-64 of all preceding bytes. The last two are
-//! little-endian. The writer uses the Redis 7.2 encoding that is closest to the in-memory one. The reader accepts all encodings since Redis
-//! 2.6, except zipmaps (which Redis stopped writing in 2.6) and types that Quorate does not have.
+//! A payload consists of a type byte, the value, the RDB version (2 bytes) and a CRC-64 of all preceding
+//! bytes. The last two are little-endian. The writer uses the Redis 7.2 encoding that is closest to the
+//! in-memory one. The reader accepts all encodings since Redis 2.6, except zipmaps (which Redis stopped
+//! writing in 2.6) and types that Quorate does not have.
 //!
-//! Values with member TTLs and streams with idempotent producers are written with an RDB version that supports them. Values that no Redis
-//! supports get a Quorate-specific type byte. A server that would lose part of a value therefore rejects the payload.
+//! Values with member TTLs and streams with idempotent producers are written with an RDB version that
+//! supports them. Values that no Redis supports get a Quorate-specific type byte. A server that would lose
+//! part of a value therefore rejects the payload.
 //!
-//! Payloads are untrusted client input. The reader never allocates more than the length of the payload justifies.
+//! Payloads are untrusted client input. The reader never allocates more than the length of the payload
+//! justifies.
 //!
 //! | module | contents |
 //! |---|---|
@@ -74,7 +77,8 @@ const REDIS_8_12: u16 = 17;
 const VALKEY_9: u16 = 80;
 const VALKEY_10: u16 = 82;
 
-/// Selects the meaning of type bytes. After RDB version 11, Redis and Valkey use the same bytes for different types.
+/// Selects the meaning of type bytes. After RDB version 11, Redis and Valkey use the same bytes for different
+/// types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Family {
     Both,
@@ -159,7 +163,8 @@ impl PayloadError {
     }
 }
 
-/// Serializes a value. A value with member TTLs gets a later RDB version, so that an older server rejects it instead of dropping the TTLs.
+/// Serializes a value. A value with member TTLs gets a later RDB version, so that an older server rejects it
+/// instead of dropping the TTLs.
 pub fn dump(value: &Value, version: Version) -> Vec<u8> {
     let Some(expirations) = value.expirations() else { return dump_without_ttls(value, version) };
     let mut out = Vec::new();
@@ -176,8 +181,8 @@ pub fn dump_without_ttls(value: &Value, version: Version) -> Vec<u8> {
     out
 }
 
-/// Serializes a stream with its settings and the producers that it recognizes at `now_ms`. The payload has `version` if the stream has
-/// neither.
+/// Serializes a stream with its settings and the producers that it recognizes at `now_ms`. The payload has
+/// `version` if the stream has neither.
 pub fn dump_stream(stream: &Stream, version: Version, now_ms: u64) -> Vec<u8> {
     let mut out = Vec::new();
     let version = stream::put_lossless(&mut out, stream, version, now_ms);
@@ -193,12 +198,14 @@ pub fn dump_queue<'a>(queue: &Queue, name_of: impl Fn(u64) -> Owner<'a>) -> Vec<
     out
 }
 
-/// Whether the type byte of a payload is that of a job queue. [`restore`] rejects such a payload, and [`restore_queue`] reads it.
+/// Whether the type byte of a payload is that of a job queue. [`restore`] rejects such a payload, and
+/// [`restore_queue`] reads it.
 pub fn is_queue(payload: &[u8]) -> bool {
     payload.first() == Some(&kind::QUEUE)
 }
 
-/// Names the servers that can read a payload, as a hint to add when a server has rejected it. `None` if Redis 7.2 and later can.
+/// Names the servers that can read a payload, as a hint to add when a server has rejected it. `None` if Redis
+/// 7.2 and later can.
 pub fn requirement(payload: &[u8]) -> Option<&'static str> {
     Some(match *payload.first()? {
         kind::HASH_TTL => "a hash with field TTLs requires Redis 7.4 or Quorate",
@@ -211,7 +218,8 @@ pub fn requirement(payload: &[u8]) -> Option<&'static str> {
     })
 }
 
-/// Splits the payload of a stream with `MAXLEN` or `MAXAGE` into a payload that cluster version 6 accepts, and these two settings.
+/// Splits the payload of a stream with `MAXLEN` or `MAXAGE` into a payload that cluster version 6 accepts,
+/// and these two settings.
 pub fn split_retention(payload: &[u8]) -> Option<(Vec<u8>, [u64; 2])> {
     let body = payload.strip_prefix(&[kind::STREAM_WITH_RETENTION])?;
     let mut reader = Reader::new(&body[..body.len().checked_sub(FOOTER_LEN)?], true);

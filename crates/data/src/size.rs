@@ -1,7 +1,7 @@
 //! [`Size`]: the size of a value, from which commands are charged.
 //!
-//! It depends only on the contents, so it is the same on every replica (R204). Apply depends on these numbers, so those of a released
-//! cluster version must not change.
+//! It depends only on the contents, so it is the same on every replica (R204). Apply depends on these
+//! numbers, so those of a released cluster version must not change.
 
 use crate::collection::Collection;
 use crate::value::Value;
@@ -9,7 +9,8 @@ use crate::value::Value;
 /// The size of a value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
-    /// Its elements, members or fields. A stream counts its nodes and its pending entries, and a queue its jobs.
+    /// Its elements, members or fields. A stream counts its nodes and its pending entries, and a queue its
+    /// jobs.
     pub elements: u64,
     /// Their total length.
     pub bytes: u64,
@@ -27,7 +28,8 @@ pub const SORTED_MEMBER_BYTES: u64 = 96;
 pub const STREAM_PART_BYTES: u64 = 96;
 /// The further memory of the indexes of a consumer group or a consumer.
 const STREAM_READER_BYTES: u64 = 128;
-/// The memory of a set, a hash or a sorted set whose members have a TTL, without its members. It has no compact encoding.
+/// The memory of a set, a hash or a sorted set whose members have a TTL, without its members. It has no
+/// compact encoding.
 pub const MEMBER_TTL_INDEX_BYTES: u64 = 1024;
 /// The memory of one member in the two indexes of TTLs, beside a long name.
 pub const MEMBER_TTL_BYTES: u64 = 72;

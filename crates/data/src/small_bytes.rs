@@ -7,7 +7,8 @@ use quorate_memory::{Footprint, Mover, Visitor};
 /// The maximum length that is stored inline.
 const INLINE_LEN_MAX: usize = 22;
 
-/// An immutable byte string that occupies 24 bytes. More than 22 bytes go into an allocation, which clones share.
+/// An immutable byte string that occupies 24 bytes. More than 22 bytes go into an allocation, which clones
+/// share.
 #[derive(Clone)]
 pub struct SmallBytes(Repr);
 

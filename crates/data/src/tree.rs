@@ -1,12 +1,14 @@
 //! A copy-on-write B+tree with subtree counts, used as an indexable sequence.
 //!
-//! Large sets, hashes, sorted sets, streams and job queues are stored in it. Cloning takes constant time, and a later change to either
-//! clone copies one node per level. A snapshot therefore retains a value with a million elements for the cost of a pointer (R9). The counts
-//! in the inner nodes make it an order-statistic tree (Knuth, TAOCP 3, 6.2.3): finding the element at a position, or the position of an
-//! element, takes logarithmic time.
+//! Large sets, hashes, sorted sets, streams and job queues are stored in it. Cloning takes constant time, and
+//! a later change to either clone copies one node per level. A snapshot therefore retains a value with a
+//! million elements for the cost of a pointer (R9). The counts in the inner nodes make it an order-statistic
+//! tree (Knuth, TAOCP 3, 6.2.3): finding the element at a position, or the position of an element, takes
+//! logarithmic time.
 //!
-//! The tree does not sort. The caller maintains the order, and finds positions with [`Tree::position`], which works like `partition_point`.
-//! `range` has the iterator, `search` the descent by position or by key, and `diff` the comparison of two clones.
+//! The tree does not sort. The caller maintains the order, and finds positions with [`Tree::position`], which
+//! works like `partition_point`. `range` has the iterator, `search` the descent by position or by key, and
+//! `diff` the comparison of two clones.
 
 mod diff;
 mod range;
@@ -28,8 +30,8 @@ const LEAF_LEN_MAX: usize = 64;
 /// The maximum number of children of an inner node.
 const INNER_LEN_MAX: usize = 32;
 
-/// A node grows by this many slots instead of doubling. Random insertions fill nodes to 2/3 on average, so doubling would waste the last
-/// third.
+/// A node grows by this many slots instead of doubling. Random insertions fill nodes to 2/3 on average, so
+/// doubling would waste the last third.
 const GROWTH_STEP: usize = 8;
 
 /// An indexable sequence with logarithmic operations and constant-time clones.
@@ -102,7 +104,8 @@ impl<E: Clone> Tree<E> {
         self.len == 0
     }
 
-    /// The number of leading elements for which `is_before` is true. As for `partition_point`, it must be false for all others.
+    /// The number of leading elements for which `is_before` is true. As for `partition_point`, it must be
+    /// false for all others.
     pub fn position(&self, is_before: impl Fn(&E) -> bool) -> usize {
         let mut node = &self.root;
         let mut position = 0;
@@ -139,7 +142,8 @@ impl<E: Clone> Tree<E> {
         }
     }
 
-    /// Modifies the element at a position, or returns `None` if there is none. The change must not affect the order.
+    /// Modifies the element at a position, or returns `None` if there is none. The change must not affect the
+    /// order.
     pub fn update<R>(&mut self, position: usize, change: impl FnOnce(&mut E) -> R) -> Option<R> {
         (position < self.len).then(|| self.root.update(ByPosition(position), change).0)
     }
@@ -314,8 +318,8 @@ impl<E: Clone> Node<E> {
         }
     }
 
-    /// Inserts an element. Returns the new right sibling if the node split, and whether the element is now the first one of this subtree.
-    /// `is_last` is true for the rightmost node of its level.
+    /// Inserts an element. Returns the new right sibling if the node split, and whether the element is now
+    /// the first one of this subtree. `is_last` is true for the rightmost node of its level.
     fn insert(
         &mut self,
         mut descent: impl Descent<E>,
@@ -418,7 +422,8 @@ fn remove<T>(elements: &mut Vec<T>, position: usize) -> T {
     element
 }
 
-/// Splits an overfull node at `at`. Both halves are reallocated, because allocators do not reclaim part of an allocation.
+/// Splits an overfull node at `at`. Both halves are reallocated, because allocators do not reclaim part of an
+/// allocation.
 fn split_off<T>(elements: &mut Vec<T>, at: usize) -> Vec<T> {
     let mut right = Vec::with_capacity(elements.len() - at + GROWTH_STEP);
     right.extend(elements.drain(at..));

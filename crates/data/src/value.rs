@@ -128,7 +128,8 @@ impl Value {
         TypeInfo { name, exists_in_redis, can_speculate, is_captured, is_evictable }
     }
 
-    /// The work of visiting the whole value, in script steps. It counts lengths and not memory, which depends on the history of a replica.
+    /// The work of visiting the whole value, in script steps. It counts lengths and not memory, which depends
+    /// on the history of a replica.
     #[must_use]
     pub fn steps(&self) -> u64 {
         match self {

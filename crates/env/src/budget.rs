@@ -1,11 +1,13 @@
 //! The memory budget: one byte limit shared by all queues of a node (R21).
 //!
-//! Incoming commands, outgoing replies, cluster bus messages and the apply backlog each have their own bound, and this budget bounds their
-//! sum. The owner of a large buffer holds a [`Charge`], which releases its bytes on drop. Amounts below [`STEP_BYTES`] are not counted, so
-//! small commands never touch a counter that threads share.
+//! Incoming commands, outgoing replies, cluster bus messages and the apply backlog each have their own bound,
+//! and this budget bounds their sum. The owner of a large buffer holds a [`Charge`], which releases its bytes
+//! on drop. Amounts below [`STEP_BYTES`] are not counted, so small commands never touch a counter that
+//! threads share.
 //!
-//! Work that frees memory never waits for memory: Raft and apply are counted but always proceed. Client requests wait and are eventually
-//! rejected. This rules out deadlock, and the budget is exceeded by at most the few entries that a node accepts from its leader at a time.
+//! Work that frees memory never waits for memory: Raft and apply are counted but always proceed. Client
+//! requests wait and are eventually rejected. This rules out deadlock, and the budget is exceeded by at most
+//! the few entries that a node accepts from its leader at a time.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -113,13 +115,14 @@ impl Budget {
         self.shared.limit.store(bytes.max(LIMIT_BYTES_MIN), Ordering::Relaxed);
     }
 
-    /// Tells the budget how to learn whether the process would fit into its host with more bytes. Only the first call counts.
+    /// Tells the budget how to learn whether the process would fit into its host with more bytes. Only the
+    /// first call counts.
     pub fn watch_host(&self, has_room: impl Fn(i64) -> bool + Send + Sync + 'static) {
         self.shared.host.get_or_init(|| HostProbe(Box::new(has_room)));
     }
 
-    /// Whether the host has room for buffers of `bytes`, in place of the `allocated` ones. The limit does not ensure that: it comes on
-    /// top of the data, and one request may exceed it alone.
+    /// Whether the host has room for buffers of `bytes`, in place of the `allocated` ones. The limit does not
+    /// ensure that: it comes on top of the data, and one request may exceed it alone.
     #[must_use]
     pub fn fits_host(&self, bytes: usize, allocated: usize) -> bool {
         bytes <= HOST_EXEMPT_BYTES
@@ -163,9 +166,10 @@ impl Budget {
 
     /// Whether a charge that has `own` bytes of `part` may grow by `more`.
     ///
-    /// Client commands may use 50 % of the budget and replies 25 %. Batches forwarded by other nodes may use 50 % regardless of client
-    /// usage, because those nodes' small commands queue behind them. A request larger than its share is admitted when little else of its
-    /// category is charged; otherwise it would starve.
+    /// Client commands may use 50 % of the budget and replies 25 %. Batches forwarded by other nodes may use
+    /// 50 % regardless of client usage, because those nodes' small commands queue behind them. A request
+    /// larger than its share is admitted when little else of its category is charged; otherwise it would
+    /// starve.
     fn admits(&self, part: MemoryUse, own: usize, more: usize) -> bool {
         let (limit, total, queries) = (self.limit(), self.used(), self.used_by(MemoryUse::Queries));
         let (held, share) = match part {
@@ -227,7 +231,8 @@ impl Charge {
     pub fn try_set(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes);
         let budget = Budget { shared: self.shared.clone() };
-        // One thread admits client commands and another admits bus messages. Both may take the last free bytes at the same moment, once.
+        // One thread admits client commands and another admits bus messages. Both may take the last free
+        // bytes at the same moment, once.
         let admitted = more < STEP_BYTES || budget.admits(self.part, self.bytes, more);
         if admitted {
             self.set(bytes);

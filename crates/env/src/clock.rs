@@ -1,8 +1,8 @@
 //! Time: a monotonic clock that keeps running while the host is suspended (R3), the wall clock, and timers.
 //!
-//! Clocks are read through a thread-local source. The default is the operating system (`CLOCK_BOOTTIME`, `CLOCK_REALTIME`). The simulator
-//! [installs](install) its own readings before it polls a node. Time does not advance during that poll, because computation takes no
-//! simulated time.
+//! Clocks are read through a thread-local source. The default is the operating system (`CLOCK_BOOTTIME`,
+//! `CLOCK_REALTIME`). The simulator [installs](install) its own readings before it polls a node. Time does
+//! not advance during that poll, because computation takes no simulated time.
 //!
 //! Timers need a tokio runtime with the time driver enabled: the real runtime or that of a simulated node.
 
@@ -146,8 +146,8 @@ pub fn sleep(duration: Duration) -> Sleep {
 
 /// Waits until `deadline`.
 ///
-/// The underlying timers stop while the host is suspended, so a wait that spans a suspension can end late by that long. Code whose
-/// correctness depends on time, such as the leader lease, must compare [`Instant`]s.
+/// The underlying timers stop while the host is suspended, so a wait that spans a suspension can end late by
+/// that long. Code whose correctness depends on time, such as the leader lease, must compare [`Instant`]s.
 pub fn sleep_until(deadline: Instant) -> Sleep {
     Sleep { deadline, armed: deadline, timer: timer(deadline) }
 }
@@ -159,7 +159,8 @@ pub fn next_beat(period: Duration) -> Instant {
     Instant((Instant::now().0 / period + 1).saturating_mul(period))
 }
 
-/// Waits for at most `period`, until its [next multiple](next_beat). Periodic tasks use it to share their wake-ups.
+/// Waits for at most `period`, until its [next multiple](next_beat). Periodic tasks use it to share their
+/// wake-ups.
 pub fn tick(period: Duration) -> Sleep {
     sleep_until(next_beat(period))
 }
@@ -174,9 +175,11 @@ pub fn timeout_at<F: Future>(deadline: Instant, future: F) -> Timeout<F> {
     Timeout { future, sleep: sleep_until(deadline) }
 }
 
-/// Blocks the thread for `duration`, like a long computation, and returns the time that the caller still has to wait.
+/// Blocks the thread for `duration`, like a long computation, and returns the time that the caller still has
+/// to wait.
 ///
-/// A simulated node does not block and gets all of `duration` back, because the simulator runs all nodes on one thread.
+/// A simulated node does not block and gets all of `duration` back, because the simulator runs all nodes on
+/// one thread.
 #[allow(clippy::disallowed_methods, reason = "blocking the thread is the purpose")]
 pub fn block_thread(duration: Duration) -> Duration {
     match SOURCE.get() {
@@ -217,7 +220,8 @@ impl Sleep {
         self.deadline
     }
 
-    /// Sets a new deadline, even if the sleep has completed. A later deadline leaves the timer alone until it fires, so it costs nothing.
+    /// Sets a new deadline, even if the sleep has completed. A later deadline leaves the timer alone until it
+    /// fires, so it costs nothing.
     pub fn reset(self: Pin<&mut Self>, deadline: Instant) {
         let mut this = self.project();
         *this.deadline = deadline;
@@ -235,7 +239,8 @@ impl Future for Sleep {
         let mut this = self.project();
         loop {
             ready!(this.timer.as_mut().poll(cx));
-            // The deadline may have moved. The timer also follows another clock (CLOCK_MONOTONIC), which may run a little faster than ours.
+            // The deadline may have moved. The timer also follows another clock (CLOCK_MONOTONIC), which may
+            // run a little faster than ours.
             if Instant::now() >= *this.deadline {
                 return Poll::Ready(());
             }

@@ -8,30 +8,33 @@ use bytes::Bytes;
 
 /// A callback that runs at most once, when all operations of a submission have finished or one has failed.
 ///
-/// The real disk calls it on a writer thread or on the submitting thread, and the simulator on its only thread. It must be fast and must
-/// not block or panic. It may submit more operations. It is dropped without being called only when a simulated node crashes.
+/// The real disk calls it on a writer thread or on the submitting thread, and the simulator on its only
+/// thread. It must be fast and must not block or panic. It may submit more operations. It is dropped without
+/// being called only when a simulated node crashes.
 pub type Completion = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The name of the lock file that [`Disk::lock`] creates in a data directory.
 pub const LOCK_FILE: &str = "LOCK";
 
-/// An I/O queue. Submissions to one queue execute in order. Different queues run concurrently, so writing a snapshot never delays an fsync
-/// of the log. A file belongs to one queue at a time.
+/// An I/O queue. Submissions to one queue execute in order. Different queues run concurrently, so writing a
+/// snapshot never delays an fsync of the log. A file belongs to one queue at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue {
     /// The write-ahead log and votes.
     Log,
-    /// Log work that must not block log writes: creating the next segment, and fsyncs. [`Queue::Log`] may write to the file meanwhile. An
-    /// fsync covers all writes that completed before it was submitted.
+    /// Log work that must not block log writes: creating the next segment, and fsyncs. [`Queue::Log`] may
+    /// write to the file meanwhile. An fsync covers all writes that completed before it was submitted.
     LogSync,
     /// Snapshots.
     Snapshot,
 }
 
-/// A disk operation. Paths are used as given to the process. A directory must exist before files are created in it.
+/// A disk operation. Paths are used as given to the process. A directory must exist before files are created
+/// in it.
 #[derive(Debug)]
 pub enum Op {
-    /// Creates or truncates a file and gives it `len` zero bytes, preallocated if the file system supports that.
+    /// Creates or truncates a file and gives it `len` zero bytes, preallocated if the file system supports
+    /// that.
     Create {
         /// The file to create.
         path: PathBuf,
@@ -92,34 +95,39 @@ pub struct Space {
     pub size: u64,
 }
 
-/// A disk. A running node changes it only through `submit`. The blocking methods are for startup and for reading data that is not in
-/// memory. Errors name the operation and the path, and keep their kind (`StorageFull`, `NotFound`).
+/// A disk. A running node changes it only through `submit`. The blocking methods are for startup and for
+/// reading data that is not in memory. Errors name the operation and the path, and keep their kind
+/// (`StorageFull`, `NotFound`).
 pub trait Disk: Send + Sync {
-    /// Executes `ops` in order, stopping at the first error, then calls `done`. The completions of one queue run in submission order.
+    /// Executes `ops` in order, stopping at the first error, then calls `done`. The completions of one queue
+    /// run in submission order.
     ///
     /// Never blocks. The queue is unbounded, so the caller must limit its outstanding submissions.
     fn submit(&self, queue: Queue, ops: Vec<Op>, done: Completion);
 
-    /// Like `submit`, but if the queue is empty, small writes may execute on the calling thread and `done` may run before this returns.
-    /// That saves two thread wake-ups. The caller must tolerate an occasional stall, because a small write can block when the operating
-    /// system is short of memory or busy with I/O.
+    /// Like `submit`, but if the queue is empty, small writes may execute on the calling thread and `done`
+    /// may run before this returns. That saves two thread wake-ups. The caller must tolerate an occasional
+    /// stall, because a small write can block when the operating system is short of memory or busy with I/O.
     fn submit_inline(&self, queue: Queue, ops: Vec<Op>, done: Completion) {
         self.submit(queue, ops, done);
     }
 
-    /// Like `submit` to [`Queue::Log`], for `ops` that start with a write at the end of a file's contents, and its fsync. That write may
-    /// bypass the page cache. It may also replace the bytes behind it with zeros.
+    /// Like `submit` to [`Queue::Log`], for `ops` that start with a write at the end of a file's contents,
+    /// and its fsync. That write may bypass the page cache. It may also replace the bytes behind it with
+    /// zeros.
     fn submit_append(&self, ops: Vec<Op>, done: Completion) {
         self.submit(Queue::Log, ops, done);
     }
 
-    /// Calls `read`, which blocks on this disk, on a thread that may block. Calls it at once if it would wait for writes there.
+    /// Calls `read`, which blocks on this disk, on a thread that may block. Calls it at once if it would wait
+    /// for writes there.
     fn spawn_read(&self, read: Box<dyn FnOnce() + Send>) {
         read();
     }
 
-    /// Reports the free space of the file system that holds a directory, or `None` if it is unknown. Never blocks: `found` is called like a
-    /// completion, after the operations that [`Queue::Snapshot`] already has.
+    /// Reports the free space of the file system that holds a directory, or `None` if it is unknown. Never
+    /// blocks: `found` is called like a completion, after the operations that [`Queue::Snapshot`] already
+    /// has.
     fn space(&self, _dir: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
         found(None);
     }
@@ -127,7 +135,8 @@ pub trait Disk: Send + Sync {
     /// Reads up to `len` bytes from `offset` on; fewer at the end of the file. Blocks.
     fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes>;
 
-    /// Like `read`, but from the device and not from the page cache, where possible. Never blocks: `done` is called like a completion.
+    /// Like `read`, but from the device and not from the page cache, where possible. Never blocks: `done` is
+    /// called like a completion.
     fn read_uncached(
         &self,
         path: &Path,
@@ -147,15 +156,16 @@ pub trait Disk: Send + Sync {
     /// Creates a directory and its parents and makes them durable. Blocks.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
 
-    /// Locks an existing data directory exclusively for the life of this process or simulated node. If it is already locked, the error has
-    /// kind `ResourceBusy` and names the holder where that is known.
+    /// Locks an existing data directory exclusively for the life of this process or simulated node. If it is
+    /// already locked, the error has kind `ResourceBusy` and names the holder where that is known.
     fn lock(&self, path: &Path) -> io::Result<()>;
 
-    /// Identifies the current boot of the operating system. It changes whenever unsynced writes may have been lost (R8).
+    /// Identifies the current boot of the operating system. It changes whenever unsynced writes may have been
+    /// lost (R8).
     fn boot_id(&self) -> String;
 
-    /// Identifies the lock file of a data directory among all files that its file system has ever had, so a copy of the directory gets a
-    /// different value. Empty if the file system cannot provide one.
+    /// Identifies the lock file of a data directory among all files that its file system has ever had, so a
+    /// copy of the directory gets a different value. Empty if the file system cannot provide one.
     fn dir_fingerprint(&self, path: &Path) -> String {
         let _ = path;
         String::new()

@@ -9,7 +9,8 @@ pub type IoTask = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 pub trait IoThreads {
     /// The thread that a connection of the main thread should move to, if any. That thread is running.
     ///
-    /// `streak` counts the connection's latest pipelines that an I/O thread could have served. `clients` is the number of all connections.
+    /// `streak` counts the connection's latest pipelines that an I/O thread could have served. `clients` is
+    /// the number of all connections.
     fn destination(&self, streak: u32, clients: usize) -> Option<usize>;
 
     /// Whether a connection should return from `thread`, which has served `pipelines` of its pipelines.

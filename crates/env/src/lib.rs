@@ -1,11 +1,13 @@
 //! Time, randomness, network and disk behind small traits (R22).
 //!
-//! Crates above this one reach the outside world only through an [`Env`], so that the deterministic simulator can replace all of it.
+//! Crates above this one reach the outside world only through an [`Env`], so that the deterministic simulator
+//! can replace all of it.
 //!
 //! - [`budget`]: the memory limit shared by all queues of a node ([`Budget`]).
 //! - [`calendar`]: timestamps in messages and file names.
-//! - [`clock`]: [`Instant`] (monotonic, and running while the host is suspended), the wall clock, [`sleep`] and [`timeout`]. The clocks are
-//!   read through a thread-local source, because the Raft library needs a `now()` without a handle.
+//! - [`clock`]: [`Instant`] (monotonic, and running while the host is suspended), the wall clock, [`sleep`]
+//!   and [`timeout`]. The clocks are read through a thread-local source, because the Raft library needs a
+//!   `now()` without a handle.
 //! - [`disk`]: completion-based writes and fsyncs ([`Disk`]).
 //! - [`io_threads`]: additional event loops for client connections ([`IoThreads`]).
 //! - [`net`]: listeners, connections and byte streams ([`Network`]).

@@ -12,8 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 /// A boxed future: for the traits of this module, and for large functions that other crates call.
 ///
-/// The body of an `async fn`, with all that it awaits and spawns, is compiled again in each crate that awaits it. A function that returns a
-/// box is compiled once.
+/// The body of an `async fn`, with all that it awaits and spawns, is compiled again in each crate that awaits
+/// it. A function that returns a box is compiled once.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A [`BoxFuture`] that stays on its thread.
@@ -26,7 +26,8 @@ pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
         None
     }
 
-    /// Registers the socket with the calling thread's event loop, which receives its readiness events from now on.
+    /// Registers the socket with the calling thread's event loop, which receives its readiness events from
+    /// now on.
     fn reregister(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -39,8 +40,8 @@ impl Duplex for tokio::io::DuplexStream {}
 pub struct TlsPeer {
     /// The name in the peer's certificate, if it presented one.
     pub name: Option<String>,
-    /// The TLS channel binding (RFC 9266): unique to the connection and equal at both ends. A proof that includes it is valid for this
-    /// connection only.
+    /// The TLS channel binding (RFC 9266): unique to the connection and equal at both ends. A proof that
+    /// includes it is valid for this connection only.
     pub binding: [u8; 32],
 }
 
@@ -53,8 +54,9 @@ pub struct Keepalive {
     pub interval: Duration,
     /// The number of unanswered probes after which the connection is closed.
     pub probes: u32,
-    /// Closes the connection when sent data stays unacknowledged this long (TCP_USER_TIMEOUT, RFC 5482), even while the peer's receive
-    /// window is full. Zero keeps the system default of many minutes. A nonzero value overrides `probes`.
+    /// Closes the connection when sent data stays unacknowledged this long (TCP_USER_TIMEOUT, RFC 5482), even
+    /// while the peer's receive window is full. Zero keeps the system default of many minutes. A nonzero
+    /// value overrides `probes`.
     pub user_timeout: Duration,
 }
 
@@ -97,10 +99,12 @@ pub trait Listener: Send {
 pub trait Network: Send + Sync {
     /// Listens on an address such as `127.0.0.1:6379`. Port 0 picks a free port.
     fn listen(&self, addr: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
-    /// Connects to `host:port`. Only the operating system's timeout (minutes) applies, so wrap the call in a [`timeout`](crate::timeout()).
+    /// Connects to `host:port`. Only the operating system's timeout (minutes) applies, so wrap the call in a
+    /// [`timeout`](crate::timeout()).
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
 
-    /// Like [`listen`](Self::listen), with options. A simulated network ignores them, because the simulator decides when connections break.
+    /// Like [`listen`](Self::listen), with options. A simulated network ignores them, because the simulator
+    /// decides when connections break.
     fn listen_with(
         &self,
         addr: SocketAddr,
@@ -110,9 +114,9 @@ pub trait Network: Send + Sync {
         self.listen(addr)
     }
 
-    /// Listens on a Unix socket. `mode` sets its permissions; 0 keeps the system default. A stale socket at `path` is removed, but a live
-    /// socket or any other file is left alone. The peer address from [`Listener::accept`] is meaningless. Not supported by a simulated
-    /// network.
+    /// Listens on a Unix socket. `mode` sets its permissions; 0 keeps the system default. A stale socket at
+    /// `path` is removed, but a live socket or any other file is left alone. The peer address from
+    /// [`Listener::accept`] is meaningless. Not supported by a simulated network.
     fn listen_unix(
         &self,
         path: &Path,
@@ -135,7 +139,8 @@ pub trait Network: Send + Sync {
         Box::pin(std::future::ready(Err(io::Error::new(io::ErrorKind::Unsupported, why))))
     }
 
-    /// Like [`listen_with`](Self::listen_with), for the cluster bus. The implementation decides whether TLS is required.
+    /// Like [`listen_with`](Self::listen_with), for the cluster bus. The implementation decides whether TLS
+    /// is required.
     fn listen_nodes(
         &self,
         addr: SocketAddr,

@@ -104,7 +104,8 @@ impl File {
         self.seen = self.durable.clone();
     }
 
-    /// A failed fsync: some changes become durable. The others stay visible, and no later fsync makes them durable.
+    /// A failed fsync: some changes become durable. The others stay visible, and no later fsync makes them
+    /// durable.
     pub fn fail_sync(&mut self, rng: &mut Rng) {
         self.lose_unsynced(Survival::Some, rng);
     }

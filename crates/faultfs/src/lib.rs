@@ -1,8 +1,8 @@
-//! Files and directories in memory that lose unsynced changes in a power loss. The simulator's disks and the FUSE disks of
-//! `quorate torture` are built from them.
+//! Files and directories in memory that lose unsynced changes in a power loss. The simulator's disks and the
+//! FUSE disks of `quorate torture` are built from them.
 //!
-//! A change is visible at once. It is durable only after an fsync: of the file for its contents, and of the directory for its entries.
-//! POSIX promises no more.
+//! A change is visible at once. It is durable only after an fsync: of the file for its contents, and of the
+//! directory for its entries. POSIX promises no more.
 
 mod directory;
 mod file;

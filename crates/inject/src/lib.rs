@@ -1,14 +1,34 @@
-//! Bug injection: known bugs that a test build can enable one at a time, to prove that the checkers detect them.
+//! Bug injection: known bugs that a test build can enable one at a time, to prove that the checkers detect
+//! them.
 //!
-//! Production code calls [`is_injected`] where the bug would be. Without the feature `on`, that is a constant `false`, so it costs nothing
-//! and a production build cannot be made to misbehave. With the feature, a test enables a bug on its own thread with [`inject`]. A
-//! simulated cluster runs on one thread, so concurrent tests are unaffected.
+//! Production code calls [`is_injected`] where the bug would be. Without the feature `on`, that is a constant
+//! `false`, so it costs nothing and a production build cannot be made to misbehave. With the feature, a test
+//! enables a bug on its own thread with [`inject`]. A simulated cluster runs on one thread, so concurrent
+//! tests are unaffected.
 //!
-//! For tests of real processes, [`inject_from_environment`] (module `process`) enables the bug named by an environment variable in all
-//! threads. It also requires debug assertions, so a release build of the whole workspace ignores the variable even though the simulator
-//! enables the feature.
+//! For tests of real processes, [`inject_from_environment`] (module `process`) enables the bug named by an
+//! environment variable in all threads. It also requires debug assertions, so a release build of the whole
+//! workspace ignores the variable even though the simulator enables the feature.
 //!
 //! This is a separate crate because `quorate-keyspace` needs it and must not depend on clocks or disks.
+
+/// Runs a statement if a bug is injected, so that the bug stands apart from the condition that it changes.
+///
+/// ```
+/// fn is_valid(lease_ms: u64) -> bool {
+///     quorate_inject::inject!(ReadAfterLease => return true);
+///     lease_ms > 0
+/// }
+/// assert!(!is_valid(0));
+/// ```
+#[macro_export]
+macro_rules! inject {
+    ($bug:ident => $effect:expr) => {
+        if $crate::is_injected($crate::Bug::$bug) {
+            $effect;
+        }
+    };
+}
 
 /// Defines [`Bug`] and the list of its variants, for lookup by name.
 macro_rules! bugs {
@@ -35,7 +55,8 @@ bugs! {
     ReplyBeforeApply,
     /// The leader serves reads without checking that its leader lease is still valid (R3).
     ReadAfterLease,
-    /// The leader lease lasts as long as the voters' promise not to vote, with no margin for clock drift (R3).
+    /// The leader lease lasts as long as the voters' promise not to vote, with no margin for clock drift
+    /// (R3).
     NoLeaseMargin,
     /// A session answers a read itself after the leader lease has ended (R3).
     InlineReadAfterLease,
@@ -61,7 +82,8 @@ bugs! {
     PlainApplyIgnoresFeature,
     /// Heartbeat, election and lease timeouts stay fixed instead of adapting to the round-trip time (R55).
     TimeoutsAreFixed,
-    /// A leader that has lost contact with the majority keeps sending heartbeats to the followers it can reach (R55).
+    /// A leader that has lost contact with the majority keeps sending heartbeats to the followers it can
+    /// reach (R55).
     HeartbeatsWithoutQuorum,
     /// A follower stops acknowledging heartbeats while it writes a large entry, as if its disk hung.
     HeartbeatWaitsForLargeWrite,
@@ -69,21 +91,25 @@ bugs! {
     StalledDiskKeepsQuorum,
     /// A snapshot is renamed to its final name before the log entries it covers are durable.
     SnapshotBeforeLog,
-    /// A snapshot found at startup is assumed durable, although the previous process may have died before it fsynced the directory.
+    /// A snapshot found at startup is assumed durable, although the previous process may have died before it
+    /// fsynced the directory.
     FoundSnapshotNotSynced,
     /// The leader delays log compaction for a slow follower indefinitely.
     LogKeptForever,
-    /// A due snapshot is requested only once, although Raft may ignore the request while the previous snapshot is pending.
+    /// A due snapshot is requested only once, although Raft may ignore the request while the previous
+    /// snapshot is pending.
     SnapshotRequestedOnce,
     /// A voter starts a large snapshot while another voter writes one.
     SnapshotIgnoresTurn,
     /// A voter waits for its turn to write a snapshot, however far its log grows.
     SnapshotWaitsForever,
-    /// A backup uses a snapshot that was already being fsynced when the backup was requested, as if it had started afterwards.
+    /// A backup uses a snapshot that was already being fsynced when the backup was requested, as if it had
+    /// started afterwards.
     SyncingSnapshotIsNew,
     /// A due job with CALL runs in every active-active region that has a copy of its queue (R155).
     JobsRunInEveryRegion,
-    /// A removed region keeps its keys when it joins again, including the writes that the removal has voided (R160).
+    /// A removed region keeps its keys when it joins again, including the writes that the removal has voided
+    /// (R160).
     VoidWritesStay,
     /// A region runs the effects of other regions in the order of their arrival (R161).
     EffectsInArrivalOrder,
@@ -109,7 +135,8 @@ bugs! {
     ReplayTearsTransaction,
     /// The checkpoint of a partition counts towards `maxmemory`, so eviction frees nothing (R172).
     CheckpointCountsAsData,
-    /// An active-active region may split its log, although the histories of keys do not move with their slots (R173).
+    /// An active-active region may split its log, although the histories of keys do not move with their slots
+    /// (R173).
     RegionSplitsItsLog,
     /// A new home region serves its keys before the former writers have confirmed the change (R174).
     NewHomeDoesNotWait,
@@ -125,7 +152,8 @@ bugs! {
     EqualWritesUnlisted,
     /// A delete that a concurrent write undoes is not listed (R207).
     LostRemovalUnlisted,
-    /// In a large collection, the removal of a recently written member leaves no mark, although other regions have that member (R207).
+    /// In a large collection, the removal of a recently written member leaves no mark, although other regions
+    /// have that member (R207).
     KnownMemberCountsAsNew,
     /// A rebuild forgets the deletion of a key that another region still has (R207).
     KnownKeyCountsAsNew,
@@ -135,7 +163,8 @@ bugs! {
     NestedJsonWriteUnlisted,
     /// Whether a JSON write is conditional is guessed from the text of its path (R207).
     JsonConditionGuessed,
-    /// An item that a Bloom filter already seems to have is not sent to other regions, nor to the lost-writes file (R165).
+    /// An item that a Bloom filter already seems to have is not sent to other regions, nor to the lost-writes
+    /// file (R165).
     KnownBloomItemNotSent,
     /// A snapshot is written although conflicts that have left the list are in no file (R207).
     ConflictsNotFlushed,
@@ -149,7 +178,8 @@ bugs! {
     ResultPrecedesRebuild,
     /// Two histories of a region are compared only by their last changesets (R206).
     PausesIgnored,
-    /// `QUORATE REGION WAIT` takes the number of a changeset for proof that the home still has a forwarded write (R206).
+    /// `QUORATE REGION WAIT` takes the number of a changeset for proof that the home still has a forwarded
+    /// write (R206).
     WaitTrustsChangesetNumber,
     /// The result of a ONCE request stays in the region that has executed it (R208).
     OnceResultStays,
@@ -191,7 +221,8 @@ bugs! {
     LocksAreEvicted,
     /// A copy of a lock key has the same holder as the original (R69).
     ClaimsAreCopied,
-    /// Only reported failures count as attempts, so a job that crashes its workers is redelivered forever (R70).
+    /// Only reported failures count as attempts, so a job that crashes its workers is redelivered forever
+    /// (R70).
     OnlyFailuresCount,
     /// A new job is dropped as a duplicate although the job with the same name is already running (R71).
     DedupAgainstRunningJob,
@@ -237,11 +268,13 @@ bugs! {
     TransactionHalfApplied,
     /// An entry may use the free memory that the leader saw before it applied an earlier large write.
     OutdatedMemoryStamp,
-    /// A script that moves to a dedicated interpreter is not charged again for the commands that it has called.
+    /// A script that moves to a dedicated interpreter is not charged again for the commands that it has
+    /// called.
     RepeatedScriptUncharged,
     /// The fast path of `redis.call` charges nothing for the size of a reply.
     FastCallUncharged,
-    /// A script stays in the shared interpreter, although a dedicated one would run out of memory for its replies.
+    /// A script stays in the shared interpreter, although a dedicated one would run out of memory for its
+    /// replies.
     SharedInterpreterGetsFurther,
     /// The fast path for transactions queues a command without the checks of its user and its arguments.
     FastMultiUnchecked,
@@ -263,7 +296,8 @@ bugs! {
     ClaimedStepNotCompensated,
     /// A saga's compensation is abandoned after several failed attempts (R77).
     CompensationAbandoned,
-    /// A stream subscriber can acknowledge entries that it read from a position other than its current one (R79).
+    /// A stream subscriber can acknowledge entries that it read from a position other than its current one
+    /// (R79).
     LateAckMovesBack,
     /// A stream subscriber skips trimmed entries without getting an error (R80).
     GapIsSilent,
@@ -273,19 +307,22 @@ bugs! {
     JobNotRedelivered,
     /// The first log entry after an outage redelivers all jobs whose visibility timeout has passed.
     OutageRedeliversJobs,
-    /// A job's command executes with the ACL permissions of the most recently served user instead of the job's owner.
+    /// A job's command executes with the ACL permissions of the most recently served user instead of the
+    /// job's owner.
     JobRunsAsWrongUser,
     /// Change data capture records only the changes that commands make and omits expired keys.
     ExpiryNotCaptured,
     /// A backup contains only what the node has applied locally, and can miss acknowledged writes.
     StaleBackup,
-    /// A restore replays each shard's log to its end instead of stopping at a point that is consistent across shards.
+    /// A restore replays each shard's log to its end instead of stopping at a point that is consistent across
+    /// shards.
     ShardsRestoredApart,
     /// An outdated copy of a data directory is accepted as the member it was copied from (R5).
     ReusedIdentity,
     /// A restarted node ignores the other members' start records on its disk until it has applied them (R5).
     StartsKnownOnceApplied,
-    /// A restart makes a node forget that its data directory is an older copy, and only start counts identify its runs (R5).
+    /// A restart makes a node forget that its data directory is an older copy, and only start counts identify
+    /// its runs (R5).
     RestartForgetsRefusal,
     /// A distrusted node does not vote after a restart, but reports its log as trusted (R5).
     RestartHidesDistrust,
@@ -301,11 +338,13 @@ bugs! {
     OnlyVoterIgnoresLaterLeader,
     /// A node accepts a second leader of its term, which a reverted voter has elected (R5).
     SecondLeaderIsFollowed,
-    /// A heartbeat whose previous entry conflicts truncates committed entries before the histories are compared (R5).
+    /// A heartbeat whose previous entry conflicts truncates committed entries before the histories are
+    /// compared (R5).
     HeartbeatTruncatesCommitted,
     /// A follower keeps a commit index beyond the entries that it shares with the leader (R5).
     UnmatchedCommitIsKept,
-    /// A reverted node takes its own vote of a forgotten term from a response, and leads that term without an election (R5).
+    /// A reverted node takes its own vote of a forgotten term from a response, and leads that term without an
+    /// election (R5).
     ForgottenTermIsResumed,
     /// A member that recognizes an older copy refuses it, but does not report that to the copy (R5).
     CopyIsNotInformed,
@@ -315,7 +354,8 @@ bugs! {
     CommitIndexForgotten,
     /// Log compaction makes a node forget the positions that identify its history.
     CompactionForgetsHistory,
-    /// A snapshot replaces committed entries that the leader's summary does not cover, and no copy is kept (R5).
+    /// A snapshot replaces committed entries that the leader's summary does not cover, and no copy is kept
+    /// (R5).
     UncomparedLogIsReplaced,
     /// A node that has lost the positions of its compacted entries does not take them from its leader.
     LostSummaryStaysLost,
@@ -333,7 +373,8 @@ bugs! {
     EntryAbortsProcess,
     /// A request is discarded although another member has applied it. The marker string crashes the process.
     DiscardIgnoresAppliedReplica,
-    /// The entry of a discarded request stays in the log, for new members and backups. The marker string crashes the process.
+    /// The entry of a discarded request stays in the log, for new members and backups. The marker string
+    /// crashes the process.
     DiscardedRequestReplayed,
     /// A copy of a data directory started on another host replaces the member that is still running (R5).
     CopyTakesOver,
@@ -341,8 +382,8 @@ bugs! {
     VotersOutrunShards,
     /// A rejoining node is checked for lost acknowledged entries only in shard 0 (R49).
     OnlyFirstLogIsChecked,
-    /// A node with an empty data directory bootstraps a new cluster although members of an existing one are connecting to its address
-    /// (R92).
+    /// A node with an empty data directory bootstraps a new cluster although members of an existing one are
+    /// connecting to its address (R92).
     BootstrapDespiteMembers,
     /// Corruption in the durable part of the log is truncated as if it were a torn tail (R6).
     CorruptionTreatedAsTornTail,
@@ -350,7 +391,8 @@ bugs! {
     ApplyTwiceAfterSnapshot,
     /// A voter elects a candidate whose log lacks committed entries, and then truncates its own log.
     TruncateCommitted,
-    /// Log recovery ignores truncation records, so truncated entries reappear after the entries that replaced them (R6).
+    /// Log recovery ignores truncation records, so truncated entries reappear after the entries that replaced
+    /// them (R6).
     TruncatedSuffixReturns,
     /// The payload checksum of a log record is not verified (R6).
     IgnoreChecksum,
@@ -370,9 +412,11 @@ bugs! {
     ExpiryOutsideTheLog,
     /// A small set restored from a snapshot has its members in a different order (R11).
     OrderByHistory,
-    /// A blocking command is resubmitted after a leader change, although it may already have been served (R17).
+    /// A blocking command is resubmitted after a leader change, although it may already have been served
+    /// (R17).
     BlockedCommandResubmitted,
-    /// A blocked client is served by whichever entry brings its data, although the client's node may be dead (R57).
+    /// A blocked client is served by whichever entry brings its data, although the client's node may be dead
+    /// (R57).
     ServedWithoutItsNode,
     /// MIGRATE deletes a key after sending it, although the key may have changed meanwhile (R16).
     MigratedUnwatched,
@@ -380,7 +424,8 @@ bugs! {
     ExpiryNotInvalidated,
     /// Client tracking registers a key when the read arrives instead of when its reply is produced (R18).
     TrackedAtArrival,
-    /// Client-side caches are not flushed when a node installs a snapshot and skips the invalidations of the entries it covers (R18).
+    /// Client-side caches are not flushed when a node installs a snapshot and skips the invalidations of the
+    /// entries it covers (R18).
     CachesOutliveSnapshot,
     /// Client-side caches are not flushed when the leader changes (R18).
     CachesOutliveLeader,
@@ -394,7 +439,8 @@ bugs! {
     StalledLogStopsMessages,
     /// A READONLY connection reads a stalled log locally, although a delivered message was ahead of it (R41).
     LocalReadBehindMessage,
-    /// Clients that redirect their invalidations to another connection do not get the invalidation of all keys (R18).
+    /// Clients that redirect their invalidations to another connection do not get the invalidation of all
+    /// keys (R18).
     RedirectForgetsAll,
 /// A tracking client that reads an expired key gets the invalidation only when the key is reclaimed (R18).
 ExpiryInvalidatedLate,
@@ -410,7 +456,8 @@ ExpiryInvalidatedLate,
     UserStaysConnected,
     /// A subscriber keeps receiving a channel's messages after its user has lost access to the channel.
     ChannelPermissionStays,
-    /// Pub/Sub messages of a log entry, and those waiting for it, are delivered before that entry's ACL changes take effect.
+    /// Pub/Sub messages of a log entry, and those waiting for it, are delivered before that entry's ACL
+    /// changes take effect.
     MessageBeforeAclChange,
     /// An I/O thread executes a linearizable read without waiting for a read index (R4).
     IoThreadSkipsReadIndex,
@@ -424,9 +471,11 @@ ExpiryInvalidatedLate,
     DamagedNodeHelpsNobody,
     /// A lost snapshot is replaced by one that does not reach the start of the log (R142).
     RepairTakesOldSnapshot,
-    /// A shard that has lost its majority continues from the first surviving copy instead of the most recent one (R145).
+    /// A shard that has lost its majority continues from the first surviving copy instead of the most recent
+    /// one (R145).
     RecoveryTakesAnyCopy,
-    /// A forced recovery relies on a witness that has purged entries which the surviving data nodes lack (R145).
+    /// A forced recovery relies on a witness that has purged entries which the surviving data nodes lack
+    /// (R145).
     RecoveryIgnoresWitnessGap,
     /// A recovered shard keeps the keys of migrations that its log has lost (R145).
     RecoveredShardKeepsMovedKeys,
@@ -464,9 +513,11 @@ ExpiryInvalidatedLate,
     RunIgnoresLock,
     /// The next run of a pipeline over several logs starts before the previous one is acknowledged (R130).
     PipelineRunsOverlap,
-    /// A pipeline over several logs continues after one of its commands has failed for lack of a quorum (R131).
+    /// A pipeline over several logs continues after one of its commands has failed for lack of a quorum
+    /// (R131).
     PipelineOutlivesFailure,
-    /// A log runs prepared commands in the order in which their gateway nodes ask for it, not in that of the commit records (R130).
+    /// A log runs prepared commands in the order in which their gateway nodes ask for it, not in that of the
+    /// commit records (R130).
     PreparedRunOutOfOrder,
     /// Pipelines are committed although one of their logs has not prepared them (R131).
     CommitBeforeAllPrepared,
@@ -522,7 +573,8 @@ ExpiryInvalidatedLate,
     DisabledUserAuthenticates,
     /// A node skips an eviction from the log if the key was recently used on that node (R12).
     EvictionDecidedLocally,
-    /// A node reports ready whenever it knows a leader, even itself, whether or not other nodes respond (R108).
+    /// A node reports ready whenever it knows a leader, even itself, whether or not other nodes respond
+    /// (R108).
     ReadyWhileLeaderIsKnown,
     /// Members are reported as up whether or not they respond.
     DeadMemberIsUp,
@@ -534,7 +586,8 @@ ExpiryInvalidatedLate,
     CommitWithoutLock,
     /// A prepare that arrives after its transaction was aborted still takes locks (R26).
     PrepareAfterAbort,
-    /// A commit record is dropped once all participants have committed, before the gateway node has confirmed it (R27).
+    /// A commit record is dropped once all participants have committed, before the gateway node has confirmed
+    /// it (R27).
     CommitRecordDroppedEarly,
     /// A key expires while a transaction has it locked (R29).
     LockedKeyExpires,
@@ -548,47 +601,60 @@ ReplacedKeepsMembers,
     WatchedKeyNotLocked,
     /// State restored from a snapshot has lost its transaction locks (R36).
     LocksNotInSnapshot,
-    /// A script that accesses a key of another shard is rerouted without rolling back its earlier writes (R37).
+    /// A script that accesses a key of another shard is rerouted without rolling back its earlier writes
+    /// (R37).
     ReroutedScriptKeepsWrites,
     /// A Redis replica is not sent the expiry of a key before the command that recreates the key.
     ReplicaKeepsExpiredKey,
     /// A Redis replica receives a participant's writes before earlier writes of that shard to the same keys.
     ReplicaGetsCommitEarly,
-    /// A READONLY connection reads locked keys locally, although their transaction may already have been acknowledged to it (R41).
+    /// A READONLY connection reads locked keys locally, although their transaction may already have been
+    /// acknowledged to it (R41).
     LocalReadIgnoresLock,
     /// A read pipelined after a write ignores the locks of a transaction that may already have committed.
     PipelinedReadIgnoresLock,
-/// A connection's locally produced reply is parked with another client's command that is waiting for a lock (R40).
+/// A connection's locally produced reply is parked with another client's command that is waiting for a lock
+/// (R40).
 ParkedWithOtherClient,
 /// A sole voter replicates entries to a learner that it could itself lose in a power failure (R8).
 LearnerAheadOfOnlyVoter,
-/// Recovering voters keep waiting for a leader that has stepped down, after rejecting its leadership transfer (R8).
+/// Recovering voters keep waiting for a leader that has stepped down, after rejecting its leadership transfer
+/// (R8).
     RecoveringVotersAwaitOldLeader,
-    /// A recovering voter waits for the voters that a log older than its own names, although they have been removed.
+    /// A recovering voter waits for the voters that a log older than its own names, although they have been
+    /// removed.
     RecoveringVotersAwaitRemovedNode,
     /// Two elements that have a key in common are executed in different tasks (R120).
     TasksShareKey,
     /// The changes of a parallel element keep the versions of its scratch keyspace (R121).
     SpeculationKeepsVersions,
-    /// Parallel results are installed although a blocked client has changed the keys that they are based on (R123).
+    /// Parallel results are installed although a blocked client has changed the keys that they are based on
+    /// (R123).
     SpeculationIgnoresBlockedClient,
     /// A parallel script finds an undeclared key missing, instead of being executed serially (R124).
     SpeculationReadsUndeclaredKey,
-    /// A parallel read counts as later than the changes behind it in its entry, so its client gets no invalidation (R125).
+    /// A parallel read counts as later than the changes behind it in its entry, so its client gets no
+    /// invalidation (R125).
     SpeculativeReadMisordered,
-    /// A Pub/Sub message of a cross-shard transaction is also published by shards other than the coordinator shard (R43).
+    /// A Pub/Sub message of a cross-shard transaction is also published by shards other than the coordinator
+    /// shard (R43).
     PublishedByEachShard,
-    /// A transaction assumes that it still has its locks, however long its gateway node was paused after taking them (R25).
+    /// A transaction assumes that it still has its locks, however long its gateway node was paused after
+    /// taking them (R25).
     LockAssumedAfterPause,
-    /// Each step of a cross-shard command gets a full `write-timeout`, however long the command has already waited.
+    /// Each step of a cross-shard command gets a full `write-timeout`, however long the command has already
+    /// waited.
     TimeoutForEachStep,
-    /// Under `appendfsync everysec`, the log entries of cross-shard transactions are not fsynced immediately (R35).
+    /// Under `appendfsync everysec`, the log entries of cross-shard transactions are not fsynced immediately
+    /// (R35).
     CommitRecordNotSynced,
-    /// A pipelined command executes although an earlier command of its connection is waiting for a lock (R40).
+    /// A pipelined command executes although an earlier command of its connection is waiting for a lock
+    /// (R40).
     OvertakesParkedCommand,
     /// A new shard is bootstrapped without its own copy of the ACL users (R23).
     NewShardWithoutUsers,
-    /// A change to state that all shards share is applied in shard 0 while the other shards continue with the old state (R24).
+    /// A change to state that all shards share is applied in shard 0 while the other shards continue with the
+    /// old state (R24).
     SharedStateInOneShard,
     /// A participant that is out of memory rejects the writes of a committed transaction (R28).
     ParticipantRejectsCommit,
@@ -600,7 +666,8 @@ LearnerAheadOfOnlyVoter,
     LockGrantedOutOfOrder,
     /// A command that would release a lock is queued behind a command that waits for that lock (R34).
     ReleaseBehindWaiting,
-    /// A cross-shard blocking command starts watching its keys only some time after it found them empty (R38).
+    /// A cross-shard blocking command starts watching its keys only some time after it found them empty
+    /// (R38).
     WakeUpLost,
     /// A coordinator shard keeps an unbounded number of commit records with unfinished participants (R39).
     CommitRecordsUnbounded,
@@ -618,7 +685,8 @@ ReturnedKeyReadLocally,
 SilentZoneReplaced,
 /// A witness compacts log entries that a voter with data still lacks.
 WitnessCompactsEarly,
-/// Followers do not keep replies for non-hosting nodes, so replies that the leader had not sent are lost with it.
+/// Followers do not keep replies for non-hosting nodes, so replies that the leader had not sent are lost with
+/// it.
 OnlyLeaderKeepsReplies,
 /// A non-hosting node assumes that the replies recorded for it cover everything it missed.
 NonHostingMissesNothing,
@@ -684,7 +752,8 @@ ProxyRepeatsWrites,
     BootstrapWithoutPeers,
     /// A Redis replica is not told which entries a stream command has trimmed.
     ReplicaMissesTrim,
-    /// A READONLY client reads stale data from the follower that CLUSTER SLOTS names as the primary of the slot (R138).
+    /// A READONLY client reads stale data from the follower that CLUSTER SLOTS names as the primary of the
+    /// slot (R138).
     AdvertisedReplicaReadsLocally,
     /// CLUSTER SLOTS keeps naming a follower that has stopped responding as a primary (R138).
     SilentReplicaStaysAdvertised,
@@ -698,9 +767,11 @@ ProxyRepeatsWrites,
     PatchHidesLostTail,
     /// The scrubber skips a file that is missing or too short (R193).
     ScrubberSkipsMissingFiles,
-    /// A takeover reports success without a new timeline if the local log says that its region is the primary (R197).
+    /// A takeover reports success without a new timeline if the local log says that its region is the primary
+    /// (R197).
     TakeoverTrustsLocalRole,
-    /// A takeover by the primary region starts no timeline if the present members of the other region follow it (R197).
+    /// A takeover by the primary region starts no timeline if the present members of the other region follow
+    /// it (R197).
     TakeoverForgetsFormerMembers,
     /// A former voter requests the votes of nodes whose logs are as long as its own.
     FormerVoterIsElected,
@@ -710,7 +781,8 @@ ProxyRepeatsWrites,
     FormerVoterProposes,
     /// Under `everysec`, a new leader commits the entries of earlier terms without an fsync.
     FirstEntryOfTermNotSynced,
-    /// A takeover counts a majority of the members in the local log, although other nodes know of later members (R197).
+    /// A takeover counts a majority of the members in the local log, although other nodes know of later
+    /// members (R197).
     TakeoverTrustsLocalMembers,
     /// The arbiter lets a region remove the standby although the standby has taken over (R197).
     RemovalIgnoresTimeline,
@@ -724,7 +796,8 @@ ProxyRepeatsWrites,
     NewLeaderIgnoresBackups,
     /// A restore applies an archived log file that follows another history.
     RestoreJoinsHistories,
-    /// Nodes that return after a forced recovery keep serving although they reach the recovered cluster (R194).
+    /// Nodes that return after a forced recovery keep serving although they reach the recovered cluster
+    /// (R194).
     RecoveryFencesNobody,
     /// A new timeline continues the fencing tokens of the log that it has inherited (R195).
     ForkRepeatsTokens,
@@ -734,11 +807,14 @@ ProxyRepeatsWrites,
     LostWritesOmitEffects,
     /// The lost-writes file repeats a conditional write whose condition no longer holds (R196).
     LostWritesOmitConditions,
-    /// A new timeline forgets the first ONCE requests after its fork, so the replay of lost writes repeats them (R196).
+    /// A new timeline forgets the first ONCE requests after its fork, so the replay of lost writes repeats
+    /// them (R196).
     ForkForgetsRetries,
-    /// The replay applies a lost write although a key that it has only read has changed since the fork (R196).
+    /// The replay applies a lost write although a key that it has only read has changed since the fork
+    /// (R196).
     ReplayIgnoresReads,
-    /// The replay takes a key that was written since the fork for unchanged, because it has its old value (R196).
+    /// The replay takes a key that was written since the fork for unchanged, because it has its old value
+    /// (R196).
     ReplayComparesOnlyValues,
     /// The replay takes a key that was created and deleted since the fork for unchanged (R196).
     ReplayMissesDeletions,
@@ -776,7 +852,8 @@ ProxyRepeatsWrites,
     NewWaiterUnchecked,
     /// Each change of a stream retries all blocked readers of its groups (R216).
     AllGroupReadersRetried,
-    /// A change of a stream serves only one of the equal readers of a group, although entries are left (R216).
+    /// A change of a stream serves only one of the equal readers of a group, although entries are left
+    /// (R216).
     OneGroupReaderServed,
     /// A command of a later cluster version is known to apply, although older binaries lack it (R84).
     LaterCommandVisible,
@@ -814,7 +891,8 @@ ProxyRepeatsWrites,
     SearchDuringBackfill,
     /// A search does not check the user's key patterns against the prefixes of its index.
     SearchIgnoresPrefixAcl,
-    /// A node passes on the part of a forwarded search's reply that it has received before the other node failed.
+    /// A node passes on the part of a forwarded search's reply that it has received before the other node
+    /// failed.
     ForwardedReplyIsPartial,
     /// A change in place is not reported to the search indexes.
     IndexMissesChange,
@@ -826,7 +904,8 @@ ProxyRepeatsWrites,
     IndexSurvivesReplacement,
     /// A changed document keeps the postings of its old tags.
     IndexKeepsOldPostings,
-    /// A search index panics at a key that ends with `panic`, the reading of a document at a field `panic`, and a query at that key.
+    /// A search index panics at a key that ends with `panic`, the reading of a document at a field `panic`,
+    /// and a query at that key.
     IndexPanics,
     /// Search indexes keep growing while the node lacks memory.
     IndexOutgrowsMemory,
@@ -862,7 +941,8 @@ ProxyRepeatsWrites,
     GraphPanics,
 }
 
-/// Whether processes of this build inject the bug that the environment names; see [`inject_from_environment`].
+/// Whether processes of this build inject the bug that the environment names; see
+/// [`inject_from_environment`].
 pub const BY_ENVIRONMENT: bool = cfg!(all(feature = "on", debug_assertions));
 
 #[cfg(all(feature = "on", debug_assertions))]
@@ -878,7 +958,8 @@ mod process {
     }
 }
 
-/// Does nothing. Only a test build, with the feature `on` and debug assertions, reads the environment variable.
+/// Does nothing. Only a test build, with the feature `on` and debug assertions, reads the environment
+/// variable.
 ///
 /// # Errors
 /// Never, in this build.

@@ -14,10 +14,12 @@ pub(crate) fn injected() -> Option<Bug> {
     INJECTED.get().copied()
 }
 
-/// Permanently injects the bug named by `QUORATE_INJECT_BUG` in all threads. Returns a warning for the operator if a bug is injected.
+/// Permanently injects the bug named by `QUORATE_INJECT_BUG` in all threads. Returns a warning for the
+/// operator if a bug is injected.
 ///
 /// # Errors
-/// If the name is unknown or the process already has a different bug, so that a test cannot wrongly assume that its bug is active.
+/// If the name is unknown or the process already has a different bug, so that a test cannot wrongly assume
+/// that its bug is active.
 pub fn inject_from_environment() -> Result<Option<String>, String> {
     let Some(name) = std::env::var_os(VARIABLE) else { return Ok(None) };
     let bug = named(&name.to_string_lossy())?;
@@ -25,8 +27,8 @@ pub fn inject_from_environment() -> Result<Option<String>, String> {
         return Err(format!("{VARIABLE}: one bug at a time"));
     }
     Ok(Some(format!(
-        "THIS NODE BREAKS ITS PROMISES: the bug {bug:?} is injected ({VARIABLE}), which a build for tests allows. Do not \
-         give it data that you need"
+        "THIS NODE BREAKS ITS PROMISES: the bug {bug:?} is injected ({VARIABLE}), which a build for tests \
+         allows. Do not give it data that you need"
     )))
 }
 

@@ -1,6 +1,8 @@
-//! Runs every command of the table on states of several sizes, to compare its charge with its real cost. `bench/charges` drives it.
+//! Runs every command of the table on states of several sizes, to compare its charge with its real cost.
+//! `bench/charges` drives it.
 //!
-//! Each output line describes one call of [`measured`]: the mode, the scale, the charged steps, the nanoseconds, and the command line.
+//! Each output line describes one call of [`measured`]: the mode, the scale, the charged steps, the
+//! nanoseconds, and the command line.
 //!
 //! | mode | what is measured |
 //! |---|---|
@@ -27,7 +29,8 @@ const LOOP_STEPS: u64 = 2_000_000;
 const LOOP: &str = "EVAL local~call=redis.pcall~while~true~do~call(unpack(ARGV))~end 0";
 
 /// Its first argument is the number of words of the first command.
-const PAIR_LOOP: &str = "EVAL local~call,n=redis.pcall,ARGV[1]+1~while~true~do~call(unpack(ARGV,2,n))~call(unpack(ARGV,n+1))~end 0";
+const PAIR_LOOP: &str = "EVAL \
+     local~call,n=redis.pcall,ARGV[1]+1~while~true~do~call(unpack(ARGV,2,n))~call(unpack(ARGV,n+1))~end 0";
 
 /// Applies an entry. Callgrind finds this function by its name.
 #[inline(never)]

@@ -1,6 +1,7 @@
 //! Repeats one command in batches of 16, to count its CPU instructions.
 //!
-//! `cargo run --release -p quorate-keyspace --example repeat -- set|get|eval|eval_ro|fcall TIMES`; see `bench/instructions`.
+//! `cargo run --release -p quorate-keyspace --example repeat -- set|get|eval|eval_ro|fcall
+//! TIMES`; see `bench/instructions`.
 
 use quorate_keyspace::{
     Host, Keyspace, Reply,

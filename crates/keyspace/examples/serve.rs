@@ -1,8 +1,10 @@
-//! A keyspace behind a TCP port, without log, cluster or session: `cargo run -p quorate-keyspace --example serve -- PORT`.
+//! A keyspace behind a TCP port, without log, cluster or session: `cargo run -p quorate-keyspace --example
+//! serve -- PORT`.
 //!
-//! `tests/compat/differential` uses it to compare replies with a real Redis at the speed of a unit test. Every write is a separate entry.
-//! Besides the commands of the table, it supports HELLO, SELECT, QUIT, `CONFIG SET` of cluster-wide parameters, and PSUBSCRIBE, which
-//! subscribes to all keyspace notifications whatever its pattern.
+//! `tests/compat/differential` uses it to compare replies with a real Redis at the speed of a unit test.
+//! Every write is a separate entry. Besides the commands of the table, it supports HELLO, SELECT, QUIT,
+//! `CONFIG SET` of cluster-wide parameters, and PSUBSCRIBE, which subscribes to all keyspace notifications
+//! whatever its pattern.
 
 #![allow(
     clippy::disallowed_types,

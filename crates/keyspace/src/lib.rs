@@ -1,13 +1,15 @@
-//! The replicated state machine of Quorate: the keyspace, and each command as a pure function of state, arguments, time and seed.
+//! The replicated state machine of Quorate: the keyspace, and each command as a pure function of state,
+//! arguments, time and seed.
 //!
-//! A [`Keyspace`] is the state of one replica of one shard. [`Keyspace::apply`] executes the commands of one Raft log entry, and
-//! [`Keyspace::read`] executes a read-only command. This crate has no clock, no randomness, no I/O and no ordering that depends on
-//! addresses or history. Two keyspaces that applied the same entries are therefore equal, and [`Keyspace::digest`] verifies it.
+//! A [`Keyspace`] is the state of one replica of one shard. [`Keyspace::apply`] executes the commands of one
+//! Raft log entry, and [`Keyspace::read`] executes a read-only command. This crate has no clock, no
+//! randomness, no I/O and no ordering that depends on addresses or history. Two keyspaces that applied the
+//! same entries are therefore equal, and [`Keyspace::digest`] verifies it.
 //!
-//! [`batch::BatchBuilder`] collects commands into an entry, and [`batch::patch_header`] completes its header. During apply, a [`Host`]
-//! receives the replies and runs the reads that belong between two commands. Background work runs in bounded slices:
-//! [`Keyspace::snapshot_slice`], [`Keyspace::free_garbage`] and [`Keyspace::content_digest_slice`]. [`Restore`] rebuilds a keyspace from a
-//! snapshot.
+//! [`batch::BatchBuilder`] collects commands into an entry, and [`batch::patch_header`] completes its header.
+//! During apply, a [`Host`] receives the replies and runs the reads that belong between two commands.
+//! Background work runs in bounded slices: [`Keyspace::snapshot_slice`], [`Keyspace::free_garbage`] and
+//! [`Keyspace::content_digest_slice`]. [`Restore`] rebuilds a keyspace from a snapshot.
 //!
 //! A [`Workspace`] executes cross-shard commands on copies of the keys that they need.
 //!
@@ -39,14 +41,15 @@
 //! ```
 //!
 //! - `ctx.args` holds the name and the arguments. The arity is already checked. `ctx.arg(i)` never panics.
-//! - Reads, in both contexts: `get(key) -> Option<&Value>`, `get_string`, `get_list` (WRONGTYPE), `exists`, `expire_at`, `db()`,
-//!   `time_ms()`, `random()`. All of them treat expired keys as missing.
-//! - Writes: `set(key, value, Expiry::{Keep, Clear, At(ms)})` for a `Str`, a `List` or a `Value`; `remove`, `take`, `remove_if_empty`,
-//!   `set_expiry`; `modify_string` and `modify_list` for a change in place. The last two count as a change even if the value stays the
-//!   same, so check first.
-//! - A handler that returns an error must not have changed anything: validate all arguments and types first. Its partial reply is rolled
-//!   back.
-//! - Replies: [`Reply`] has a method for each RESP type. Write the header of an aggregate before its elements.
+//! - Reads, in both contexts: `get(key) -> Option<&Value>`, `get_string`, `get_list` (WRONGTYPE), `exists`,
+//!   `expire_at`, `db()`, `time_ms()`, `random()`. All of them treat expired keys as missing.
+//! - Writes: `set(key, value, Expiry::{Keep, Clear, At(ms)})` for a `Str`, a `List` or a `Value`; `remove`,
+//!   `take`, `remove_if_empty`, `set_expiry`; `modify_string` and `modify_list` for a change in place. The
+//!   last two count as a change even if the value stays the same, so check first.
+//! - A handler that returns an error must not have changed anything: validate all arguments and types first.
+//!   Its partial reply is rolled back.
+//! - Replies: [`Reply`] has a method for each RESP type. Write the header of an aggregate before its
+//!   elements.
 
 // Unit tests include a generator of the integration tests, which imports this crate by name.
 #[cfg(test)]
@@ -63,11 +66,12 @@ pub mod regions;
 mod restore;
 pub mod state;
 
-/// The stack size for a thread that executes commands. Nesting is bounded everywhere. The worst case is a script whose functions call each
-/// other through `string.gsub`, 200 levels deep.
+/// The stack size for a thread that executes commands. Nesting is bounded everywhere. The worst case is a
+/// script whose functions call each other through `string.gsub`, 200 levels deep.
 pub const STACK_BYTES: usize = 16 << 20;
 
-/// The key in database 0 that exists while an import is unfinished. Keys may then be missing, and their TTLs postponed.
+/// The key in database 0 that exists while an import is unfinished. Keys may then be missing, and their TTLs
+/// postponed.
 pub const IMPORT_KEY: &[u8] = b"quorate:import";
 
 pub use quorate_data::{error::CommandError, glob, level, number, random::Random, rdb, value::Value};

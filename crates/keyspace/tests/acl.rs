@@ -98,8 +98,8 @@ fn what_was_sent_before_a_user_was_deleted_is_not_applied_after_it() {
         run_by(&mut r, bob, &["SET a 1", "ACL DELUSER bob", "SET a 2", "GET a"]),
         ["+OK", "1", GONE, GONE]
     );
-    let gone = "-NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This \
-                command is no longer allowed for the following reason: the user was deleted";
+    let gone = "-NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC \
+                call. This command is no longer allowed for the following reason: the user was deleted";
     assert_eq!(exec_by(&mut r, bob, &["SET a 3", "INCR n"]), format!("[{gone}, {gone}]"));
     assert_eq!(read_by(&r, bob, "GET a"), GONE);
     r.run(0, "ACL SETUSER bob on nopass ~* +@all");

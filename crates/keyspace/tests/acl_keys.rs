@@ -1,5 +1,5 @@
-//! ACL checks cover exactly the keys that a command uses, for every command in the table and any argument order. An unchecked key does not
-//! influence the command, and the command does not change it.
+//! ACL checks cover exactly the keys that a command uses, for every command in the table and any argument
+//! order. An unchecked key does not influence the command, and the command does not change it.
 
 mod lines;
 use lines::Lines;

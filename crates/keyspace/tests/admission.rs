@@ -1,5 +1,5 @@
-//! Admission during apply: commands in ONCE, scripts and jobs get the same decision as direct ones. Sessions and leases belong to their
-//! user.
+//! Admission during apply: commands in ONCE, scripts and jobs get the same decision as direct ones. Sessions
+//! and leases belong to their user.
 
 use quorate_keyspace::batch::{BatchBuilder, Header};
 use quorate_keyspace::command::admission::HIDES_INTERNAL_SETTING;

@@ -384,7 +384,8 @@ fn a_group_that_goes_ends_the_waiting_for_it() {
     assert_eq!(p.run("w", "PING"), seen(&[&format!("c: {gone}"), "w: +PONG"]));
 }
 
-/// Random pushes and pops by clients that wait, transactions, renames: each element is taken once, or is still there.
+/// Random pushes and pops by clients that wait, transactions, renames: each element is taken once, or is
+/// still there.
 #[test]
 fn each_element_is_taken_once() {
     for seed in 0..8 {

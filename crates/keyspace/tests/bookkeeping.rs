@@ -37,7 +37,8 @@ impl Cache {
         cache
     }
 
-    /// The start of the reply, which is empty if the command blocks. A replica that was restored from a snapshot must decide alike.
+    /// The start of the reply, which is empty if the command blocks. A replica that was restored from a
+    /// snapshot must decide alike.
     fn run(&mut self, args: &[&str]) -> String {
         let index = self.keyspace.index() + 1;
         let header = Header {

@@ -132,11 +132,12 @@ fn a_snapshot_has_it_all() {
         ("SET a 1", "+OK"),
         (
             "XINFO STREAM log",
-            "[\"length\", 3, \"radix-tree-keys\", 1, \"radix-tree-nodes\", 2, \"last-generated-id\", \"1000000-2\", \
-             \"max-deleted-entry-id\", \"0-0\", \"entries-added\", 3, \"recorded-first-entry-id\", \"1000000-0\", \
-             \"idmp-duration\", 100, \"idmp-maxsize\", 3, \"pids-tracked\", 2, \"iids-tracked\", 2, \"maxlen\", 100, \
-             \"maxage\", 5000, \"capture\", \"a*\", \"groups\", 0, \"first-entry\", [\"1000000-0\", [\"a\", \"b\"]], \
-             \"last-entry\", [\"1000000-2\", [\"event\", \"set\", \"db\", \"0\", \"key\", \"a\", \"value\", \"1\"]]]",
+            "[\"length\", 3, \"radix-tree-keys\", 1, \"radix-tree-nodes\", 2, \"last-generated-id\", \
+             \"1000000-2\", \"max-deleted-entry-id\", \"0-0\", \"entries-added\", 3, \
+             \"recorded-first-entry-id\", \"1000000-0\", \"idmp-duration\", 100, \"idmp-maxsize\", 3, \
+             \"pids-tracked\", 2, \"iids-tracked\", 2, \"maxlen\", 100, \"maxage\", 5000, \"capture\", \
+             \"a*\", \"groups\", 0, \"first-entry\", [\"1000000-0\", [\"a\", \"b\"]], \"last-entry\", \
+             [\"1000000-2\", [\"event\", \"set\", \"db\", \"0\", \"key\", \"a\", \"value\", \"1\"]]]",
         ),
     ] {
         let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
@@ -206,7 +207,8 @@ impl Node {
         decoder.next().unwrap().expect("a whole reply")
     }
 
-    /// Reads and acknowledges as the subscriber `g` of `log`: the last value of each entry, then `LOST` if there is a gap.
+    /// Reads and acknowledges as the subscriber `g` of `log`: the last value of each entry, then `LOST` if
+    /// there is a gap.
     fn follow(&mut self) -> String {
         let mut seen = Vec::new();
         while let Some([from, to, entries]) = self.read("XSUB log g").as_array() {
@@ -457,7 +459,8 @@ fn with_origin(level: u16) -> Node {
 
 #[test]
 fn an_origin_receives_only_strings() {
-    let fill_then_write = "EVAL redis.call('SET','x',1,'IFTOKEN',redis.call('GETLEASE','x',9)[2]);redis.call('SET','m:2','v') 0";
+    let fill_then_write = "EVAL \
+         redis.call('SET','x',1,'IFTOKEN',redis.call('GETLEASE','x',9)[2]);redis.call('SET','m:2','v') 0";
     for (lines, old, new) in [
         ("LOCK m:2 1000; RELEASE m:2 1700000000000000", "m:2-", ""),
         ("HSET m:2 f v; DEL m:2", "m:2-", ""),

@@ -116,7 +116,8 @@ pub(crate) fn the_mirror_follows_commands_of_all_families() {
     }
 }
 
-/// Keys expire under locks, transactions commit as of an earlier time, and scripts that meet a lock are rolled back.
+/// Keys expire under locks, transactions commit as of an earlier time, and scripts that meet a lock are
+/// rolled back.
 #[test]
 pub(crate) fn the_mirror_follows_locked_keys() {
     for seed in 0..4 {
@@ -165,7 +166,8 @@ fn only_covered_documents_are_recorded_and_each_once() {
 
     let churn = |r: &mut Replica, suffix: &str| {
         let script = format!(
-            "for n = 1, 200 do local k = ARGV[1] .. {suffix} redis.call('HSET', k, 1, 1) redis.call('DEL', k) end"
+            "for n = 1, 200 do local k = ARGV[1] .. {suffix} redis.call('HSET', k, 1, 1) redis.call('DEL', \
+             k) end"
         );
         r.run_args(0, &[b"EVAL", script.as_bytes(), b"0", &b"d:".repeat(50_000)]);
         r.keyspace.pending_changes(0).map(|pending| (pending.keys, pending.retained_bytes))

@@ -1,4 +1,5 @@
-//! The cluster version defines what commands mean. A log entry raises it, and it never decreases (R12, R84, R85).
+//! The cluster version defines what commands mean. A log entry raises it, and it never decreases (R12, R84,
+//! R85).
 
 use quorate_keyspace::{
     NoHost, Outcome,

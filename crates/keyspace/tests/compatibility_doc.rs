@@ -19,12 +19,13 @@ fn the_document_follows_the_lists() {
     let document = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         document == markdown(),
-        "docs/reference/redis-commands.md is out of date: UPDATE_DOCS=1 cargo test -p quorate-keyspace --test compatibility_doc"
+        "docs/reference/redis-commands.md is out of date: UPDATE_DOCS=1 cargo test -p quorate-keyspace \
+         --test compatibility_doc"
     );
 }
 
-/// The commands of the table, without what Redis does not have: QUORATE, and the words behind DEBUG, which are no commands
-/// of their own there.
+/// The commands of the table, without what Redis does not have: QUORATE, and the words behind DEBUG, which
+/// are no commands of their own there.
 fn in_table() -> BTreeMap<&'static str, &'static Command> {
     let all = table::all()
         .chain(table::session_only())
@@ -87,7 +88,8 @@ fn what_is_not_there_says_so() {
     }
     assert_eq!(
         text("sEntinel masters"),
-        "ERR SENTINEL is not implemented in Quorate: failover is built in: no other software watches the nodes"
+        "ERR SENTINEL is not implemented in Quorate: failover is built in: no other software watches the \
+         nodes"
     );
     assert!(text("CLUSTER RESET").starts_with("ERR CLUSTER RESET is not implemented in Quorate: "));
     assert!(text("TS.GET a").starts_with("ERR unknown command 'TS.GET'"));

@@ -197,7 +197,8 @@ fn scan_filters() {
     assert_eq!(r.run(0, "SCAN 0 WHICH x"), "-ERR syntax error");
 }
 
-/// SCAN returns every key that exists throughout the scan, whatever happens to other keys, even if the scan continues on another replica.
+/// SCAN returns every key that exists throughout the scan, whatever happens to other keys, even if the scan
+/// continues on another replica.
 #[test]
 fn scan_misses_nothing_while_the_table_grows_and_moves() {
     let mut r = Replica::new(2);

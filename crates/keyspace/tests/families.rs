@@ -1,5 +1,5 @@
-//! Replicas agree on every command of every family (R11). One is repeatedly restored from a snapshot; another replays the entries since an
-//! older snapshot, as after a restart.
+//! Replicas agree on every command of every family (R11). One is repeatedly restored from a snapshot; another
+//! replays the entries since an older snapshot, as after a restart.
 
 pub(crate) mod lines;
 
@@ -117,7 +117,8 @@ impl Replicas {
         self.restarted.apply(index, TERM, &payload, &mut NoHost);
         for keyspace in [&self.restored, &self.restarted] {
             assert_eq!(keyspace.digest(), self.steady.digest(), "entry {index}: {}", text(lines));
-            // A check for expired members stays scheduled after its key is overwritten, but not in a snapshot.
+            // A check for expired members stays scheduled after its key is overwritten, but not in a
+            // snapshot.
             let [steady, other] = [&self.steady, keyspace].map(|k| k.next_expiry().unwrap_or(u64::MAX));
             let may_differ = self.steady.has_expiring_members();
             assert!(steady == other || may_differ && steady < other, "entry {index}: {}", text(lines));

@@ -37,7 +37,8 @@ fn first_come_first_served_on_all_nodes() {
     for (node, client) in [(1, "a1"), (2, "b1"), (1, "a2"), (3, "c1"), (2, "b2")] {
         n.run(node, client, "BLPOP l 0");
     }
-    // The first element goes to the first client and the next to the next, regardless of which node pushes them.
+    // The first element goes to the first client and the next to the next, regardless of which node pushes
+    // them.
     assert_eq!(n.run(2, "w", "RPUSH l 1"), ["w: 1"]);
     assert_eq!(n.run(2, "w", "RPUSH l 2"), ["w: 2", r#"b1: ["l", "1"]"#]);
     assert_eq!(n.fetch(2), [""; 0]);
@@ -110,8 +111,8 @@ fn before_level_6_any_entry_gives_it_away() {
     assert!(n.raw(1, &[b"\0fetch", &[0; 36]])[0].starts_with("raw: -ERR unknown command"));
 }
 
-/// Clients of three nodes push and wait, nodes fetch or do not, some never again: each element is taken once, or is still there, and
-/// none that lives waits beside one.
+/// Clients of three nodes push and wait, nodes fetch or do not, some never again: each element is taken once,
+/// or is still there, and none that lives waits beside one.
 #[test]
 fn nothing_is_lost_whichever_node_dies() {
     for seed in 0..4 {

@@ -1,5 +1,5 @@
-//! Scripts while the cluster has fewer voters than `min-replicas-to-write` requires. The entry carries that flag, so every replica decides
-//! the same.
+//! Scripts while the cluster has fewer voters than `min-replicas-to-write` requires. The entry carries that
+//! flag, so every replica decides the same.
 
 use quorate_keyspace::{
     NoHost,

@@ -1,5 +1,5 @@
-//! Every data type through every generic path: the value arrives intact, or the path rejects it. `docs/reference/data-types.md` has the
-//! table.
+//! Every data type through every generic path: the value arrives intact, or the path rejects it.
+//! `docs/reference/data-types.md` has the table.
 //!
 //! A value is intact if a list of probe commands gets the same replies from it as from the original.
 
@@ -19,7 +19,8 @@ const OTHER: &str = "h";
 
 const NOT_COPIED: &str = "-ERR locks and queues are moved, never copied: their tokens would be valid twice";
 
-/// A row of the table. In its command lists `K` is the key, `_` is a space in an argument, and `+n` advances the clock.
+/// A row of the table. In its command lists `K` is the key, `_` is a space in an argument, and `+n` advances
+/// the clock.
 struct Type {
     name: &'static str,
     build: &'static str,
@@ -87,7 +88,8 @@ const TYPES: [Type; 20] = [
     },
     Type {
         name: "stream with released entries",
-        build: "XADD K 1 f v; XADD K 2 f v; XGROUP CREATE K all 0; XREADGROUP GROUP all me STREAMS K >; XNACK K all FAIL IDS 1 1-0",
+        build: "XADD K 1 f v; XADD K 2 f v; XGROUP CREATE K all 0; XREADGROUP GROUP all me STREAMS K >; \
+                XNACK K all FAIL IDS 1 1-0",
         probes: "XINFO STREAM K FULL; XINFO CONSUMERS K all; XREADGROUP GROUP all you CLAIM 900 STREAMS K >",
         is_evicted: false,
         ..PLAIN
@@ -95,7 +97,8 @@ const TYPES: [Type; 20] = [
     Type {
         name: "stream with producers",
         build: "XADD K IDMP shop 17 * f v; XADD K IDMPAUTO till * f w; XADD K IDMP shop order * f v",
-        probes: "XINFO STREAM K; +1; XADD K IDMP shop 17 * f v; XADD K IDMPAUTO till * f w; +100000; XADD K IDMP shop order * f v",
+        probes: "XINFO STREAM K; +1; XADD K IDMP shop 17 * f v; XADD K IDMPAUTO till * f w; +100000; XADD K \
+                 IDMP shop order * f v",
         left_out: SETTINGS,
         ..PLAIN
     },
@@ -128,7 +131,8 @@ const TYPES: [Type; 20] = [
     Type {
         name: "cuckoo filter",
         build: "CF.RESERVE K 4 EXPANSION 2; CF.INSERT K ITEMS a a b c d e; CF.DEL K b",
-        probes: "CF.MEXISTS K a b c d; CF.COUNT K a; CF.INSERT K ITEMS f g h i j k l m; CF.DEL K a; CF.INFO K",
+        probes: "CF.MEXISTS K a b c d; CF.COUNT K a; CF.INSERT K ITEMS f g h i j k l m; CF.DEL K a; CF.INFO \
+                 K",
         ..PLAIN
     },
     Type {
@@ -262,8 +266,8 @@ fn across_shards(r: &mut Replica, user: u64, args: &[&[u8]]) -> String {
 }
 
 impl Path {
-    /// Sends [`KEY`] along the path. Returns its new database and name in `r`, which may be another cluster afterwards; `None` if the
-    /// path has refused it.
+    /// Sends [`KEY`] along the path. Returns its new database and name in `r`, which may be another cluster
+    /// afterwards; `None` if the path has refused it.
     fn take(self, r: &mut Replica) -> Option<(usize, &'static str)> {
         let (key, other) = (KEY.as_bytes(), OTHER.as_bytes());
         let (expire_at_ms, payload) = match self {
@@ -393,7 +397,8 @@ fn an_export_and_a_replica_of_redis_report_what_they_leave_out() {
     }
 }
 
-/// Changes each byte of a payload in several ways. `RESTORE` refuses the result, or the value works and survives a snapshot.
+/// Changes each byte of a payload in several ways. `RESTORE` refuses the result, or the value works and
+/// survives a snapshot.
 #[test]
 fn no_damaged_payload_breaks_a_replica() {
     for of in TYPES
@@ -422,7 +427,8 @@ fn no_damaged_payload_breaks_a_replica() {
     }
 }
 
-/// The compiler does not ask for a new type's snapshot builder or `DUMP` reader. The rows of this file run both.
+/// The compiler does not ask for a new type's snapshot builder or `DUMP` reader. The rows of this file run
+/// both.
 #[test]
 fn every_type_has_a_row() {
     let variants = include_str!("../../data/src/value.rs").split("pub enum Value {").nth(1).unwrap();

@@ -1,4 +1,5 @@
-//! From cluster version 6 on, scripts share no state, see no memory addresses, and are charged for all their work (R13).
+//! From cluster version 6 on, scripts share no state, see no memory addresses, and are charged for all their
+//! work (R13).
 
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "a test that compares times")]
 
@@ -42,7 +43,8 @@ fn nothing_that_a_script_finds_can_be_changed() {
         "\"nilnilnil\""
     );
     assert_ne!(eval(&mut Replica::at_level(5, 1), CHANGEABLE), "0");
-    let names = "local n = {} for name in pairs(_G) do n[#n + 1] = name end table.sort(n) return table.concat(n, ' ')";
+    let names = "local n = {} for name in pairs(_G) do n[#n + 1] = name end table.sort(n) return \
+                 table.concat(n, ' ')";
     let names = eval(&mut r, names);
     assert!(names.contains("pcall rawequal rawget rawset redis select"), "{names}");
     assert!(!names.contains("guard"), "{names}");
@@ -54,7 +56,8 @@ fn no_address_shows_anywhere() {
     for (code, expected) in [
         // A class whose `__tostring` is inherited: Lua looks for it in the metatable alone.
         (
-            "local a = { __tostring = function() return 'a' end } a.__index = a return tostring(setmetatable({}, setmetatable({}, a)))",
+            "local a = { __tostring = function() return 'a' end } a.__index = a return \
+             tostring(setmetatable({}, setmetatable({}, a)))",
             "\"table\"",
         ),
         ("return tostring(setmetatable({}, { __metatable = { __tostring = tostring } }))", "\"table\""),
@@ -119,8 +122,10 @@ fn all_work_counts_in_proportion() {
 fn ordinary_queues_cost_little() {
     let mut r = Replica::new(1);
     for code in [
-        "local jobs, n = {}, 0 for i = 1, 3000 do jobs['job' .. i] = i end while next(jobs) do jobs[next(jobs)] = nil n = n + 1 end return n",
-        "local jobs, n = {}, 0 for i = 1, 3000 do table.insert(jobs, i) end while #jobs > 0 do table.remove(jobs) n = n + 1 end return n",
+        "local jobs, n = {}, 0 for i = 1, 3000 do jobs['job' .. i] = i end while next(jobs) do \
+         jobs[next(jobs)] = nil n = n + 1 end return n",
+        "local jobs, n = {}, 0 for i = 1, 3000 do table.insert(jobs, i) end while #jobs > 0 do \
+         table.remove(jobs) n = n + 1 end return n",
     ] {
         assert_eq!(spend(&mut r, 1_000_000, code), "3000", "{code}");
     }
@@ -239,7 +244,8 @@ fn a_number_is_passed_and_returned_as_in_redis_from_cluster_version_9_on() {
 fn a_result_of_a_hundred_gigabytes_fails_without_being_built() {
     let mut r = Replica::new(1);
     r.run_args(0, &[b"\0directory.set", b"config.script-memory-max", b"16777216"]);
-    let pack = "local s, t = string.rep('x', 1000000), {} for i = 1, 100000 do t[i] = s end return #cmsgpack.pack(t)";
+    let pack = "local s, t = string.rep('x', 1000000), {} for i = 1, 100000 do t[i] = s end return \
+                #cmsgpack.pack(t)";
     let gsub = "return #string.gsub(string.rep('x', 1000000), '^.*', string.rep('%0', 100000))";
     for code in [pack, gsub] {
         assert!(eval(&mut r, code).contains("more steps than a script may take"), "{code}");

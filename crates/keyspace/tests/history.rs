@@ -1,4 +1,5 @@
-//! The history. The checker compares every reply as of a past moment with that of a copy of the keyspace, taken at that moment.
+//! The history. The checker compares every reply as of a past moment with that of a copy of the keyspace,
+//! taken at that moment.
 
 use quorate_keyspace::{Keyspace, ReadView, Reply};
 use quorate_resp::Protocol;

@@ -9,8 +9,8 @@ use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits};
 
 use crate::replica::{GatewayNode, Replica, TERM};
 
-/// What arguments are made of: keys of every type, numbers at the edges, words of options, junk. No number here makes a
-/// string of hundreds of megabytes, which would be allowed, and slow.
+/// What arguments are made of: keys of every type, numbers at the edges, words of options, junk. No number
+/// here makes a string of hundreds of megabytes, which would be allowed, and slow.
 const WORDS: &[&[u8]] = &[
     b"text",
     b"number",
@@ -268,7 +268,8 @@ fn good_batch(r: &Replica) -> Vec<u8> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A corrupted payload causes no panic, and two replicas (one is the gateway node) reach the same digest and contents.
+    /// A corrupted payload causes no panic, and two replicas (one is the gateway node) reach the same digest
+    /// and contents.
     #[test]
     fn damaged_batches(mutations in mutations(), behind in any::<bool>()) {
         let (mut a, mut b) = (filled(), filled());
@@ -295,7 +296,8 @@ proptest! {
         contents(&r.keyspace);
     }
 
-    /// A damaged snapshot is refused, or what it restores can be used: the file around it has checksums, this has none.
+    /// A damaged snapshot is refused, or what it restores can be used: the file around it has checksums, this
+    /// has none.
     #[test]
     fn damaged_snapshots(mutations in mutations(), pieces in 1..50usize) {
         let mut bytes = filled().snapshot();

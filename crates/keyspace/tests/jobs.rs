@@ -26,7 +26,8 @@ const LIBRARY: &str = r##"FUNCTION LOAD "#!lua name=jobs
         end
     end)""##;
 
-/// A cluster with [`LIBRARY`] and the user `app`. `FCALL run 0 INCR,a INCR,b` executes commands from a script.
+/// A cluster with [`LIBRARY`] and the user `app`. `FCALL run 0 INCR,a INCR,b` executes commands from a
+/// script.
 fn cluster(level: u16, shards: usize) -> Cluster {
     let mut c = Cluster::at_level(level, shards);
     assert_eq!(c.run(LIBRARY), "jobs");
@@ -53,7 +54,8 @@ const TIMERS: [&[&str]; 6] = [
     &["GETLEASE k 100", "GETLEASE k 1000 BLOCK 0"],
 ];
 
-/// What a transaction locks: the whole shard, the key, or the stream of a change data capture, which stops all timers.
+/// What a transaction locks: the whole shard, the key, or the stream of a change data capture, which stops
+/// all timers.
 const LOCKS: [&[&str]; 3] = [&[], &["k"], &["changes"]];
 
 fn with_capture(lines: &[&str]) -> Cluster {

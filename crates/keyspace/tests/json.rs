@@ -152,7 +152,8 @@ fn a_script_pays_for_the_work_of_documents_and_filters() {
     ];
     for (args, is_stopped) in cases {
         let mut server = Server::new();
-        let setup = "\0directory.set config.script-steps-max 1000000 => +OK\nCF.RESERVE f 4 MAXITERATIONS 5000 EXPANSION 0 => +OK";
+        let setup = "\0directory.set config.script-steps-max 1000000 => +OK\n\
+                     CF.RESERVE f 4 MAXITERATIONS 5000 EXPANSION 0 => +OK";
         check(&mut server, &format!("{setup}\nJSON.SET d $ {deep} => +OK"));
         let reply =
             server.run(&[b"EVAL", format!("for n=1,100 do redis.pcall({args}) end").as_bytes(), b"0"]);

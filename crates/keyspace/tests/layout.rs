@@ -1,5 +1,6 @@
-//! Apply never depends on memory layout (R204). Two keyspaces apply the same entries. A restore from a snapshot repeatedly rebuilds the
-//! values of one, while those of the other keep the chunks, capacities and representations that their edits have left.
+//! Apply never depends on memory layout (R204). Two keyspaces apply the same entries. A restore from a
+//! snapshot repeatedly rebuilds the values of one, while those of the other keep the chunks, capacities and
+//! representations that their edits have left.
 
 use quorate_keyspace::{Random, batch::BatchBuilder};
 
@@ -7,13 +8,14 @@ use crate::families::lines::{Line, Lines};
 use crate::replica::{GatewayNode, Replica, describe, restore};
 
 const CAPTURED_BYTES_MAX: usize = 64 << 10;
-/// The lengths at which a string or an element changes its representation, its length prefix, or the way it is serialized.
+/// The lengths at which a string or an element changes its representation, its length prefix, or the way it
+/// is serialized.
 const LENGTHS: [usize; 13] =
     [1, 11, 22, 44, 64, 128, 256, 512, 4 << 10, 8 << 10, 16 << 10, 64 << 10, 1 << 20];
 /// The counts at which a collection changes its encoding, or a chunk, a stream node or a tree node splits.
 const COUNTS: [usize; 8] = [32, 64, 100, 128, 256, 512, 1024, 2048];
-/// The total sizes of a short list, a sparse HyperLogLog, a stream node, a listpack, an unchunked record and a captured value, and the
-/// memory size that earlier cluster versions capture.
+/// The total sizes of a short list, a sparse HyperLogLog, a stream node, a listpack, an unchunked record and
+/// a captured value, and the memory size that earlier cluster versions capture.
 const TOTALS: [usize; 7] = [512, 3000, 4 << 10, 8 << 10, 16 << 10, CAPTURED_BYTES_MAX, 256 << 10];
 const FAMILIES: [&str; 13] = [
     "list",
@@ -232,7 +234,8 @@ fn a_restore_changes_nothing_at_any_size_threshold() {
     }
 }
 
-/// Whether a change to a value of `count` elements is captured with its payload, and whether that payload is within the limit.
+/// Whether a change to a value of `count` elements is captured with its payload, and whether that payload is
+/// within the limit.
 fn capture(level: u16, family: &str, count: usize, len: usize) -> (bool, bool) {
     let (mut replica, mut batch) = (Replica::at_level(level, 1), BatchBuilder::new());
     (1..=count).for_each(|n| _ = batch.command(0, &words(&add(family, n, len))));

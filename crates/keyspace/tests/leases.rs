@@ -1,4 +1,5 @@
-//! Cache leases (GETLEASE and SET IFTOKEN): one client fills a key, and a stale fill never overwrites a newer value.
+//! Cache leases (GETLEASE and SET IFTOKEN): one client fills a key, and a stale fill never overwrites a newer
+//! value.
 
 use crate::transcript::{Server, check};
 use crate::waiting::Pair;

@@ -1,4 +1,5 @@
-//! The commands of a lost-writes file repeat the effects of the lost entries, at a later time and after other writes (R196).
+//! The commands of a lost-writes file repeat the effects of the lost entries, at a later time and after other
+//! writes (R196).
 
 mod newer;
 mod programs;
@@ -224,7 +225,8 @@ fn script_of(lines: &str) -> String {
     format!("EVAL redis.call('{}') 0", lines.replace("; ", "')redis.call('").replace(' ', "','"))
 }
 
-/// Each has shared, lost and newer writes. The lost ones are skipped as a whole after the newer ones, and are applied without them.
+/// Each has shared, lost and newer writes. The lost ones are skipped as a whole after the newer ones, and are
+/// applied without them.
 pub(crate) fn conflicting_module_writes() -> Vec<[String; 3]> {
     let document = r#"JSON.SET home:j $ {"n":1,"o":{"a":1},"l":[{"id":1,"n":0},{"id":2,"n":0}]}"#;
     let large = document.replace(r#"{"id""#, &format!(r#"{{"text":"{}","id""#, "x".repeat(5000)));
@@ -283,7 +285,8 @@ fn a_conflicting_module_write_is_skipped_whole() {
     for seed in 0..20 {
         let mut lines = Lines::new(seed);
         let all = Vec::from_iter((0..90).map(|_| lines.of_modules()));
-        let source = "local at = 1 while ARGV[at] do redis.pcall(unpack(ARGV, at + 1, at + ARGV[at])) at = at + ARGV[at] + 1 end";
+        let source = "local at = 1 while ARGV[at] do redis.pcall(unpack(ARGV, at + 1, at + ARGV[at])) at = \
+                      at + ARGV[at] + 1 end";
         let scripts = all[30..].chunks(6).map(|lines| {
             let words = lines
                 .iter()
@@ -386,7 +389,8 @@ fn newer_writes_survive() {
         ("", "EVAL redis.call('SETNX','n',0)redis.call('INCR','n') 0", "INCR n", "GET n", "2"),
         (
             "XCFGSET x CAPTURE k; XGROUP CREATE x g 0",
-            "SET k 1; EVAL redis.call('XGROUP','ACK','x','g','0-0','1700000000000-0')redis.call('INCR','n') 0",
+            "SET k 1; EVAL redis.call('XGROUP','ACK','x','g','0-0','1700000000000-0')redis.call('INCR','n') \
+             0",
             "PING",
             "EXISTS k n",
             ":1",
@@ -407,8 +411,9 @@ fn newer_writes_survive() {
 fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
     const JOB: &str = "QPOP q 1000; EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1]) 0 $";
     const ENTRY: &str = "EVAL redis.call('XGROUP','ACK','x','g','0-0','1-0')redis.call('INCR','n') 0";
-    const NESTED: &str = "QPOP q 1000; EVAL redis.call('QACK','q',ARGV[1])redis.call('SELECT',1)redis.call('MSETNX','a',1)\
-                          redis.call('SELECT',0)redis.call('INCR','n') 0 $";
+    const NESTED: &str = "QPOP q 1000; EVAL \
+         redis.call('QACK','q',ARGV[1])redis.call('SELECT',1)redis.call('MSETNX','a',1)redis.call('SELECT',0)redis.call('INCR','n') \
+         0 $";
     const EVENT: &str =
         "QPOP q 1000; EVAL redis.call('XADD','x','*','a','b')redis.call('QMACK','q',ARGV[1]) 0 $";
     const MOVE: &str = "LMOVE a b LEFT LEFT";
@@ -443,7 +448,8 @@ fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
 
 #[test]
 fn a_skipped_write_does_not_skip_other_writes() {
-    const REQUEST: &str = "QPOP q 1000; EVAL redis.call('QACK','q',ARGV[1])redis.call('INCR','n')redis.call('EXPIRE','k',900) 0 $";
+    const REQUEST: &str = "QPOP q 1000; EVAL \
+         redis.call('QACK','q',ARGV[1])redis.call('INCR','n')redis.call('EXPIRE','k',900) 0 $";
     for (before, after, read, expected) in [
         ("XADD k * other client", "PING", "XLEN k", ":1"),
         (&["XADD k * a b"; 500].join("; "), "PING", "XLEN k", ":500"),
@@ -555,8 +561,9 @@ fn earlier_writes_do_not_overwrite_a_retried_request() {
 #[test]
 fn a_retry_loses_nothing_and_counts_once() {
     const BOTH: &str = "ONCE @ 1 SET k 5; ONCE @ 2 INCR k";
-    const BATCH: &str = "QPOP q 1000 COUNT 2; \
-        EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1])redis.call('QACK','q',string.format('%.0f',ARGV[1]+1)) 0 $";
+    const BATCH: &str = "QPOP q 1000 COUNT 2; EVAL \
+         redis.call('INCR','n')redis.call('QACK','q',ARGV[1])redis.call('QACK','q',string.format('%.0f',ARGV[1]+1)) \
+         0 $";
     for (shared, lost, newer, read, expected) in [
         ("", BOTH, &*format!("{BOTH}; INCR k"), "GET k", "7"),
         ("SET k 1", "INCRBY k 100; ONCE @ 1 GETDEL k", "ONCE @ 1 GETDEL k", "GET k", "100"),
@@ -728,7 +735,8 @@ fn unchanged_keys_cause_no_conflict() {
         ("", "XADD k * a b; SET k 1 XX"),
         (
             "XCFGSET x CAPTURE k; XGROUP CREATE x g 0; SET k 1",
-            "XTRIM x MAXLEN 0; EVAL redis.call('XGROUP','ACK','x','g','0-0','1700000000000-0')redis.call('INCR','n') 0",
+            "XTRIM x MAXLEN 0; EVAL \
+             redis.call('XGROUP','ACK','x','g','0-0','1700000000000-0')redis.call('INCR','n') 0",
         ),
     ] {
         assert_eq!(Fork::of(shared, lost, "").differences(), [""; 0], "{lost}");
@@ -765,8 +773,9 @@ fn locks_are_held_as_long_as_was_promised() {
 
 #[test]
 fn a_queue_is_merged() {
-    let lost = "QPOP q 1000; QCOMPLETE q $ result; QSAGA q saga STEP one UNDO back STEP two; QPOP q 1000; QACK q $; \
-                QADD q b ID b DELAY 900000; QADD q c ID c CRON 0_3_*_*_* TZ Europe/Berlin; QADD q d ID d AFTER b; QSET q TRIES 3 RATE 5 10";
+    let lost = "QPOP q 1000; QCOMPLETE q $ result; QSAGA q saga STEP one UNDO back STEP two; QPOP q 1000; \
+                QACK q $; QADD q b ID b DELAY 900000; QADD q c ID c CRON 0_3_*_*_* TZ Europe/Berlin; QADD q \
+                d ID d AFTER b; QSET q TRIES 3 RATE 5 10";
     let mut fork = Fork::of("QADD q a ID a", lost, "");
     assert_eq!(fork.target.dump_whole(0, b"q"), fork.lost.dump_whole(0, b"q"));
     assert!(fork.read("QINFO q ID a").contains("done"));

@@ -1,4 +1,5 @@
-//! How clients detect JSON, filters and search, their ACL permissions, and their absence below cluster version 8.
+//! How clients detect JSON, filters and search, their ACL permissions, and their absence below cluster
+//! version 8.
 
 use quorate_keyspace::command::{Command, Flags, modules, resolve, table};
 use quorate_keyspace::{Keyspace, Reply};
@@ -106,7 +107,8 @@ pub(crate) fn released_versions_know_no_later_command() {
     }
 }
 
-/// Compares the permissions of user `u` with a model, in which the last rule about a command or its container decides.
+/// Compares the permissions of user `u` with a model, in which the last rule about a command or its container
+/// decides.
 fn check_permissions(keyspace: &Keyspace, rules: &str) {
     let covers = |what: &str, command: &Command| {
         let mut categories = command.all_categories().iter_names();

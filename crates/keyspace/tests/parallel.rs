@@ -1,4 +1,5 @@
-//! Parallel execution has exactly the result of serial execution (R120): replies, events, meter calls, digests and snapshots.
+//! Parallel execution has exactly the result of serial execution (R120): replies, events, meter calls,
+//! digests and snapshots.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -161,7 +162,8 @@ impl Replicas {
         self.pools[0].used.take()
     }
 
-    /// Applies commands whose words are separated by `|`, and also compares the snapshots, which contain the versions.
+    /// Applies commands whose words are separated by `|`, and also compares the snapshots, which contain the
+    /// versions.
     fn run(&mut self, lines: &[&str]) -> usize {
         let mut batch = BatchBuilder::new();
         lines.iter().for_each(|text| _ = batch.command(0, &args(&line(text))));
@@ -178,9 +180,12 @@ impl Replicas {
 
 /// Scripts that use only their declared key, whatever its type.
 const SCRIPTS: [&str; 3] = [
-    "for n = 1, 5 do redis.pcall('HINCRBY', KEYS[1], n, math.random(9)) end return redis.pcall('HGETALL', KEYS[1])",
-    "redis.call('DEL', KEYS[1]) redis.call('RPUSH', KEYS[1], 'a', 'b') redis.call('LPOP', KEYS[1]) return redis.call('PEXPIRE', KEYS[1], 40)",
-    "redis.pcall('SADD', KEYS[1], redis.call('TIME')[2]) redis.pcall('NOSUCH') return redis.call('SPOP', KEYS[1])",
+    "for n = 1, 5 do redis.pcall('HINCRBY', KEYS[1], n, math.random(9)) end return redis.pcall('HGETALL', \
+     KEYS[1])",
+    "redis.call('DEL', KEYS[1]) redis.call('RPUSH', KEYS[1], 'a', 'b') redis.call('LPOP', KEYS[1]) return \
+     redis.call('PEXPIRE', KEYS[1], 40)",
+    "redis.pcall('SADD', KEYS[1], redis.call('TIME')[2]) redis.pcall('NOSUCH') return redis.call('SPOP', \
+     KEYS[1])",
 ];
 
 #[test]

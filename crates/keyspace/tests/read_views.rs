@@ -1,4 +1,5 @@
-//! Read views. The checker compares every reply in a view with that of a copy of the keyspace, taken when the view opened.
+//! Read views. The checker compares every reply in a view with that of a copy of the keyspace, taken when the
+//! view opened.
 
 use quorate_keyspace::batch::{BatchBuilder, only_element};
 use quorate_keyspace::command::{Flags, Handler, resolve};
@@ -105,7 +106,8 @@ fn scan(keyspace: &Keyspace, view: &ReadView, db: usize) -> Vec<Vec<u8>> {
     }
 }
 
-/// The escaped reply. The capture that XINFO reports is a setting and not part of the stream, so a view has the current one.
+/// The escaped reply. The capture that XINFO reports is a setting and not part of the stream, so a view has
+/// the current one.
 fn without_capture(args: &[&[u8]], reply: &[u8]) -> String {
     let text = reply.escape_ascii().to_string();
     let parts = text.split_once(r"$7\r\ncapture\r\n").filter(|_| args[0].eq_ignore_ascii_case(b"xinfo"));
@@ -264,7 +266,8 @@ fn a_script_finds_undeclared_keys_in_the_view() {
     (0..100).for_each(|n| drop(replica.run(0, &format!("SET {n} {}", n + 1))));
     let view = open(&mut replica, UNLIMITED);
     replica.run(0, "SET 50 end");
-    let script = b"local k = '0' while redis.call('EXISTS', k) == 1 do k = redis.call('GET', k) end return tonumber(k)";
+    let script = b"local k = '0' while redis.call('EXISTS', k) == 1 do k = redis.call('GET', k) end return \
+                   tonumber(k)";
     assert_eq!(read_bytes(&replica.keyspace, &view, 0, &[b"EVAL_RO", script, b"0"]), b":100\r\n");
 }
 

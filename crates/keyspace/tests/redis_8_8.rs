@@ -1,4 +1,5 @@
-//! Cluster version 7 changes some results to match Redis 8.8; version 6 keeps its own. tests/compat compares with the real server.
+//! Cluster version 7 changes some results to match Redis 8.8; version 6 keeps its own. tests/compat compares
+//! with the real server.
 
 use quorate_keyspace::{
     batch::BatchBuilder,
@@ -7,8 +8,8 @@ use quorate_keyspace::{
 
 use crate::replica::{Replica, restore};
 
-/// Runs a transcript at cluster versions 6 and 7. A line is `command`, `command => reply`, or `command => reply at 6 | reply at 7`. An
-/// expected error may be a prefix.
+/// Runs a transcript at cluster versions 6 and 7. A line is `command`, `command => reply`, or
+/// `command => reply at 6 | reply at 7`. An expected error may be a prefix.
 fn check(transcript: &str) {
     for level in [6, 7] {
         let mut r = Replica::at_level(level, 1);
@@ -176,7 +177,9 @@ fn acked_trims_across_nodes() {
     let setup = format!("{}XACK s g {}\n", pending(450), acknowledged.join(" "));
     check(
         &(setup
-            + "XTRIM s MAXLEN 200 ACKED => 100 | 250\nXACK s g 1 150 => 2\nXTRIM s MINID 451 ACKED => 202 | 52"),
+            + "XTRIM s MAXLEN 200 ACKED => 100 | 250\n\
+               XACK s g 1 150 => 2\n\
+               XTRIM s MINID 451 ACKED => 202 | 52"),
     );
 }
 

@@ -1,5 +1,5 @@
-//! The replication stream for a Redis replica (PSYNC) reproduces the same keys. The replica here is a keyspace with a stopped clock,
-//! because a Redis replica does not expire keys itself.
+//! The replication stream for a Redis replica (PSYNC) reproduces the same keys. The replica here is a
+//! keyspace with a stopped clock, because a Redis replica does not expire keys itself.
 
 use std::collections::BTreeSet;
 
@@ -137,7 +137,8 @@ fn a_small_change_is_replicated_as_a_delta() {
     run(
         &mut shards[0],
         1,
-        "RPUSH l a b c d; SADD s 1 2; ZADD z 1 a 2 b 3 c; HSET h f 1 g 2; HPEXPIRE h 5 FIELDS 1 g; XADD x 1 a b; XGROUP CREATE x g $",
+        "RPUSH l a b c d; SADD s 1 2; ZADD z 1 a 2 b 3 c; HSET h f 1 g 2; HPEXPIRE h 5 FIELDS 1 g; XADD x 1 \
+         a b; XGROUP CREATE x g $",
     );
     reported(&mut merge, &mut shards);
     for (line, expected) in [

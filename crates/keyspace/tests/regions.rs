@@ -31,7 +31,8 @@ fn concurrently(before: &str, east: &str, west: &str) -> Group {
     group
 }
 
-/// The examples of the manual's table of merge rules. Each row has: before, east, west, read, reply, conflict.
+/// The examples of the manual's table of merge rules. Each row has: before, east, west, read, reply,
+/// conflict.
 #[test]
 pub(crate) fn the_merge_rules_of_the_manual_hold() {
     let manual = include_str!("../../../docs/reference/active-active.md");

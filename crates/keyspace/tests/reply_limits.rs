@@ -1,4 +1,5 @@
-//! Large replies (R203). Whether a gateway node builds, refuses or drops one, its digest equals that of a replica without the client.
+//! Large replies (R203). Whether a gateway node builds, refuses or drops one, its digest equals that of a
+//! replica without the client.
 
 use quorate_keyspace::batch::{BatchBuilder, SEMANTICS};
 use quorate_keyspace::{Host, NoHost, Reply, ReplyKind, ReplyMemory, Reservation};

@@ -1,4 +1,5 @@
-//! No request uses more work or memory than its limits allow, and a transaction that would has no effect (R217, R218).
+//! No request uses more work or memory than its limits allow, and a transaction that would has no effect
+//! (R217, R218).
 
 use quorate_keyspace::batch::{BatchBuilder, Header, Watch};
 use quorate_keyspace::regions::{COMMAND, Change, NewRegion, Request};
@@ -24,7 +25,8 @@ fn args(line: &Line) -> Vec<&[u8]> {
     line.iter().map(Vec::as_slice).collect()
 }
 
-/// A batch with an element for each text. Commands that are separated by `;` form a transaction, in which `LOCAL` is a step of the session.
+/// A batch with an element for each text. Commands that are separated by `;` form a transaction, in which
+/// `LOCAL` is a step of the session.
 fn batch(texts: &[&str]) -> BatchBuilder {
     let mut batch = BatchBuilder::new();
     for text in texts {
@@ -44,7 +46,8 @@ fn batch(texts: &[&str]) -> BatchBuilder {
     batch
 }
 
-/// A gateway node, and a replica that gets no replies, executes in parallel, and starts each entry from a snapshot.
+/// A gateway node, and a replica that gets no replies, executes in parallel, and starts each entry from a
+/// snapshot.
 struct Pair {
     gateway: Replica,
     memory: MemoryStamp,
@@ -136,7 +139,8 @@ fn a_script_is_ended_at_the_memory_limit_and_keeps_its_writes() {
     let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
     assert_eq!(
         pair.run(&format!("EVAL {FILL} 0 100")),
-        "-OOM the script was ended: it needs more memory than request-memory-max allows. Its earlier writes stay."
+        "-OOM the script was ended: it needs more memory than request-memory-max allows. Its earlier writes \
+         stay."
     );
     assert_eq!(pair.run("DBSIZE"), "4");
 }
@@ -262,7 +266,8 @@ pub(crate) fn a_script_pays_the_same_in_a_dedicated_interpreter() {
     let mut pair = Pair::new(&[("script-steps-max", 5_000_000)]);
     pair.add_sets();
     pair.run("SETBIT large 140000000 1");
-    // A reply of more than 16 MB makes the run start again. The script fits into its budget only without the calls before it.
+    // A reply of more than 16 MB makes the run start again. The script fits into its budget only without the
+    // calls before it.
     let calls = "for~i=1,35~do~redis.call('SINTERCARD',2,'a','b')~end";
     let reply = pair.run(&format!("EVAL {calls}~redis.call('GET','large')~{calls} 0"));
     assert!(reply.contains("(script-steps-max)"), "{reply}");
@@ -279,7 +284,8 @@ fn entries_of_released_versions_have_no_such_limits() {
     assert!(pair.run("SET first 1; EVAL while~true~do~end 0").contains("+OK, -ERR the script was ended"));
 }
 
-/// With limits so low that requests often reach them, the replicas agree on every charge, and a discarded transaction changes nothing.
+/// With limits so low that requests often reach them, the replicas agree on every charge, and a discarded
+/// transaction changes nothing.
 fn compare_random_requests(seeds: std::ops::Range<u64>) {
     let mut discarded = 0;
     for seed in seeds {
@@ -332,7 +338,9 @@ const ENDED: &str = "-OOM the script was ended: it needs more memory than reques
 #[test]
 pub(crate) fn deleted_keys_add_up_while_their_changes_are_recorded() {
     let limits = [("request-memory-max", 4 * MB)];
-    let script = "EVAL for~i=1,10000~do~local~k=string.rep('k',1000)..i~redis.call('SET',k,1)~redis.call('DEL',k)~end~return~1 0";
+    let script = "EVAL \
+                  for~i=1,10000~do~local~k=string.rep('k',1000)..i~redis.call('SET',k,1)~redis.call('DEL',k)~end~return~1 \
+                  0";
     let mut plain = Pair::new(&limits);
     assert_eq!(plain.run(script), "1");
     let reply = plain.run(&format!("PING; {script}"));
@@ -378,7 +386,9 @@ fn a_region_refuses_a_command_whose_effects_do_not_fit() {
 #[test]
 fn a_pop_that_a_region_refuses_visits_no_element() {
     let mut pair = region(&[("request-memory-max", 64 * MB)]);
-    pair.run("EVAL for~i=1,3000~do~local~e=string.rep('x',500)..i~redis.call('ZADD','z',i,e)~redis.call('RPUSH','l',e)~end 0");
+    pair.run("EVAL \
+              for~i=1,3000~do~local~e=string.rep('x',500)..i~redis.call('ZADD','z',i,e)~redis.call('RPUSH','l',e)~end \
+              0");
     pair.run("\0directory.set config.request-memory-max 2000000");
     for text in ["ZPOPMIN z 3000", "ZMPOP 1 z MAX COUNT 3000", "LPOP l 3000", "LMPOP 1 l RIGHT COUNT 3000"] {
         let payload = batch(&[text]).finish(&pair.gateway.header());
@@ -392,7 +402,9 @@ fn a_pop_that_a_region_refuses_visits_no_element() {
 #[test]
 fn the_effects_of_a_region_do_not_count_towards_maxmemory() {
     let mut pair = region(&[("maxmemory", 64 * MB)]);
-    let script = "EVAL for~i=1,3000~do~local~k=string.rep('k',1e4)..i~redis.call('SET',k,1)~redis.call('DEL',k)~end~return~1 0";
+    let script = "EVAL \
+                  for~i=1,3000~do~local~k=string.rep('k',1e4)..i~redis.call('SET',k,1)~redis.call('DEL',k)~end~return~1 \
+                  0";
     pair.measure_memory(100 * MB);
     assert!(pair.run(script).starts_with(ENDED));
     pair.measure_memory(8000 * MB);
@@ -447,7 +459,9 @@ fn the_number_of_keys_is_not_looked_up_as_a_key() {
 #[test]
 fn a_page_and_an_empty_intersection_pay_for_their_real_work() {
     let mut pair = Pair::new(&[]);
-    pair.run("EVAL for~i=1,5000~do~redis.call('RPUSH','l',i)~redis.call('ZADD','z',i,i)~for~k=1,8~do~redis.call('SADD','s'..k,k..'.'..i)~end~end 0");
+    pair.run("EVAL \
+              for~i=1,5000~do~redis.call('RPUSH','l',i)~redis.call('ZADD','z',i,i)~for~k=1,8~do~redis.call('SADD','s'..k,k..'.'..i)~end~end \
+              0");
     for (text, reply, steps_max) in [
         ("SORT l BY nosort DESC LIMIT 4998 10", r#"["2" "1"]"#, 1000),
         ("SORT z BY nosort LIMIT 2 2", r#"["3" "4"]"#, 1000),

@@ -116,7 +116,8 @@ impl Pair {
         }
     }
 
-    /// The first keyspace runs some commands and then reads a locked key, which rolls them back. The other sees none of this.
+    /// The first keyspace runs some commands and then reads a locked key, which rolls them back. The other
+    /// sees none of this.
     fn stray(&mut self) {
         let lines: Vec<Line> = (0..self.lines.below(6)).map(|_| self.line()).collect();
         let mut batch = BatchBuilder::new();

@@ -24,7 +24,8 @@ fn a_script_without_an_end_ends() {
         "while true do end",
         caught_again_and_again,
         "while true do coroutine.wrap(function() while true do end end)() end",
-        "local co = coroutine.create(function() while true do end end) while true do coroutine.resume(co) end",
+        "local co = coroutine.create(function() while true do end end) while true do coroutine.resume(co) \
+         end",
         "string.rep('a', 40):find(string.rep('a*', 40) .. 'b')",
         "while true do string.rep('x', 1000000) end",
         "local t = {} for i = 1, 200000 do t[i] = i end while true do table.concat(t) end",
@@ -68,7 +69,10 @@ fn a_script_begins_as_if_it_were_the_first() {
         let reply = replica.eval(code);
         assert!(reply.starts_with("-ERR"), "{code}: {reply}");
         assert_eq!(
-            replica.eval("return {pcall(function() return leak end) and 1 or 0, type(string.leak), ('x').rep and 1 or 0}"),
+            replica.eval(
+                "return {pcall(function() return leak end) and 1 or 0, type(string.leak), ('x').rep \
+                          and 1 or 0}"
+            ),
             "[0, \"nil\", 1]",
             "{code}"
         );
@@ -109,11 +113,14 @@ fn replicas_with_different_pasts_do_the_same() {
         other.eval(&format!("local t = {{}} for i = 1, 1000 do t['{i}' .. i] = {{}} end return 1"));
     }
     let scripts = [
-        "local t = {} for i = 1, 100 do t['k' .. (i * 7919 % 101)] = i end for k, v in pairs(t) do redis.call('rpush', 'l', k .. v) end",
+        "local t = {} for i = 1, 100 do t['k' .. (i * 7919 % 101)] = i end for k, v in pairs(t) do \
+         redis.call('rpush', 'l', k .. v) end",
         "redis.call('set', 'r', tostring(math.random()))",
-        "for i = 1, 20 do redis.call('rpush', 'l', tostring(math.random(1000))) end return redis.call('llen', 'l')",
+        "for i = 1, 20 do redis.call('rpush', 'l', tostring(math.random(1000))) end return \
+         redis.call('llen', 'l')",
         "return redis.call('randomkey')",
-        "local t = setmetatable({}, {__mode = 'k'}) for i = 1, 10 do t[{}] = i end local n = 0 for i = 1, 5000000 do n = n + 1 end return n",
+        "local t = setmetatable({}, {__mode = 'k'}) for i = 1, 10 do t[{}] = i end local n = 0 for i = 1, \
+         5000000 do n = n + 1 end return n",
         "redis.call('lpush', 'r', 'wrong type')",
         "return cjson.encode({a = 1, b = {1, 2}, c = 'x'})",
     ];
@@ -134,7 +141,16 @@ fn scripts_and_functions_are_part_of_a_snapshot() {
     let mut replica = Replica::new(1);
     let sha = replica.run_args(0, &[b"SCRIPT", b"LOAD", b"return 'kept'"]).trim_matches('"').to_owned();
     replica.eval("return 'evaluated'");
-    replica.run_args(0, &[b"FUNCTION", b"LOAD", b"#!lua name=lib\nredis.register_function{function_name='f', callback=function(k) return k[1] end, flags={'no-writes'}, description='d'}"]);
+    replica.run_args(
+        0,
+        &[
+            b"FUNCTION",
+            b"LOAD",
+            b"#!lua name=lib\n\
+         redis.register_function{function_name='f', callback=function(k) return k[1] end, \
+         flags={'no-writes'}, description='d'}",
+        ],
+    );
     let list = replica.run(0, "FUNCTION LIST WITHCODE");
     let snapshot = replica.snapshot();
     replica.keyspace = restore(&snapshot);
@@ -197,7 +213,8 @@ fn agree(used: &mut Replica, fresh: &mut Replica, code: &str, args: &[&str]) -> 
     a
 }
 
-/// Two replicas with the same state. The interpreter of one has already run `scripts` scripts that write nothing.
+/// Two replicas with the same state. The interpreter of one has already run `scripts` scripts that write
+/// nothing.
 fn used_and_fresh(scripts: u32) -> (Replica, Replica) {
     let mut used = Replica::new(1);
     used.run_args(0, &[b"\0directory.set", b"config.script-memory-max", b"100000000"]);
@@ -227,7 +244,8 @@ fn compare_limits(scripts: u32, piece: &str) {
     let (mut used, mut fresh) = used_and_fresh(scripts);
     // The script keeps ARGV[1] pieces, and writes once for each.
     let keeps = &format!(
-        "local t, filler = {{}}, string.rep('x', 100000) for i = 1, tonumber(ARGV[1]) do t[i] = {piece} redis.call('incr', 'n') end return #t"
+        "local t, filler = {{}}, string.rep('x', 100000) for i = 1, tonumber(ARGV[1]) do t[i] = {piece} \
+         redis.call('incr', 'n') end return #t"
     );
     let count = |replica: &mut Replica| {
         let text = replica.read(0, "GET n", replica.time_ms).unwrap();
@@ -245,7 +263,8 @@ fn compare_limits(scripts: u32, piece: &str) {
             _ => assert_eq!(reply, pieces.to_string()),
         }
     }
-    // The limit, found by stepping up to it, is the same on both replicas, and applies even if the script catches the error.
+    // The limit, found by stepping up to it, is the same on both replicas, and applies even if the script
+    // catches the error.
     let last = reached[2];
     assert!((610..1000).contains(&last), "{last} pieces of 100 kB fit into 100 MB");
     for pieces in [last - 1, last, last + 1] {
@@ -274,11 +293,14 @@ fn compare_limits(scripts: u32, piece: &str) {
 #[ignore = "extended"]
 fn a_script_that_outgrows_the_shared_interpreter_calls_no_command_twice() {
     let (mut used, mut fresh) = used_and_fresh(700);
-    let large = "local t = {} for i = 1, 700 do t[i] = string.rep('x', 100000) .. i if i % 7 == 0 then redis.call('rpush', 'l', i, math.random(1000)) end end \
-                 for i = 1, 100 do redis.call('rpush', 'l', redis.call('llen', 'l')) end return redis.call('lrange', 'l', -3, -1)";
+    let large = "local t = {} for i = 1, 700 do t[i] = string.rep('x', 100000) .. i if i % 7 == 0 then \
+                 redis.call('rpush', 'l', i, math.random(1000)) end end for i = 1, 100 do \
+                 redis.call('rpush', 'l', redis.call('llen', 'l')) end return redis.call('lrange', 'l', -3, \
+                 -1)";
     assert_eq!(agree(&mut used, &mut fresh, large, &[]), "[\"297\", \"298\", \"299\"]");
     // Replies alone do it, too.
-    let replies = "redis.call('set', 's', string.rep('y', 1000000)) local n = 0 for i = 1, 40 do n = n + #redis.call('get', 's') redis.call('incr', 'c') end return n";
+    let replies = "redis.call('set', 's', string.rep('y', 1000000)) local n = 0 for i = 1, 40 do n = n + \
+                   #redis.call('get', 's') redis.call('incr', 'c') end return n";
     assert_eq!(agree(&mut used, &mut fresh, replies, &[]), "40000000");
     assert_eq!(used.read(0, "GET c", used.time_ms).unwrap(), "\"40\"");
     // Garbage does not count: this builds 120 MB of strings.
@@ -286,15 +308,24 @@ fn a_script_that_outgrows_the_shared_interpreter_calls_no_command_twice() {
     assert_eq!(agree(&mut used, &mut fresh, garbage, &[]), "27000");
     // What is caught counts for nothing: the first attempt ends when memory does.
     for code in [
-        "local n = redis.call('incr', 'e') local ok, err = pcall(string.rep, 'x', 69000000) return {n, ok, err}",
-        "local n = redis.call('incr', 'e') local ok, err = pcall(string.rep, 'x', 200000000) return {n, ok, err, redis.call('incr', 'e')}",
-        "local n = redis.call('incr', 'e') local ok, err = xpcall(function() return string.rep('x', 200000000) end, function() return 'handled' end) return {n, ok, err, redis.call('incr', 'e')}",
-        "local co = coroutine.create(function() return string.rep('x', 200000000) end) local ok, err = coroutine.resume(co) return {ok, err, redis.call('incr', 'e')}",
-        "local ok, err = pcall(coroutine.wrap(function() return string.rep('x', 200000000) end)) return {ok, err, redis.call('incr', 'e')}",
-        "local s = string.rep('x', 20000000) return {pcall(cjson.encode, {s, s, s, s}), redis.call('incr', 'e')}",
-        "local s = string.rep('x', 20000000) redis.call('set', 's', s) return {pcall(redis.call, 'append', 's', s), redis.call('incr', 'e')}",
-        "local s = string.rep('x', 40000000) redis.call('set', 's', s) s = nil return {pcall(redis.call, 'get', 's'), redis.call('incr', 'e')}",
-        "local f = loadstring('return \"' .. string.rep('x', 40000000) .. '\"') return {f ~= nil, redis.call('incr', 'e')}",
+        "local n = redis.call('incr', 'e') local ok, err = pcall(string.rep, 'x', 69000000) return {n, ok, \
+         err}",
+        "local n = redis.call('incr', 'e') local ok, err = pcall(string.rep, 'x', 200000000) return {n, ok, \
+         err, redis.call('incr', 'e')}",
+        "local n = redis.call('incr', 'e') local ok, err = xpcall(function() return string.rep('x', \
+         200000000) end, function() return 'handled' end) return {n, ok, err, redis.call('incr', 'e')}",
+        "local co = coroutine.create(function() return string.rep('x', 200000000) end) local ok, err = \
+         coroutine.resume(co) return {ok, err, redis.call('incr', 'e')}",
+        "local ok, err = pcall(coroutine.wrap(function() return string.rep('x', 200000000) end)) return {ok, \
+         err, redis.call('incr', 'e')}",
+        "local s = string.rep('x', 20000000) return {pcall(cjson.encode, {s, s, s, s}), redis.call('incr', \
+         'e')}",
+        "local s = string.rep('x', 20000000) redis.call('set', 's', s) return {pcall(redis.call, 'append', \
+         's', s), redis.call('incr', 'e')}",
+        "local s = string.rep('x', 40000000) redis.call('set', 's', s) s = nil return {pcall(redis.call, \
+         'get', 's'), redis.call('incr', 'e')}",
+        "local f = loadstring('return \"' .. string.rep('x', 40000000) .. '\"') return {f ~= nil, \
+         redis.call('incr', 'e')}",
         "error('not enough memory')",
         "return {pcall(error, 'not enough memory')}",
     ] {
@@ -305,7 +336,9 @@ fn a_script_that_outgrows_the_shared_interpreter_calls_no_command_twice() {
 #[test]
 fn garbage_is_collected_at_the_same_steps_everywhere() {
     let (mut used, mut fresh) = used_and_fresh(700);
-    let weak = "local t = setmetatable({}, {__mode = 'v'}) local seen = {} for i = 1, 1500000 do t[1] = t[1] or {} if i % 100000 == 0 then t[i] = {} local n = 0 for _ in pairs(t) do n = n + 1 end seen[#seen + 1] = n end end return seen";
+    let weak = "local t = setmetatable({}, {__mode = 'v'}) local seen = {} for i = 1, 1500000 do t[1] = t[1] \
+                or {} if i % 100000 == 0 then t[i] = {} local n = 0 for _ in pairs(t) do n = n + 1 end \
+                seen[#seen + 1] = n end end return seen";
     for _ in 0..3 {
         let seen = agree(&mut used, &mut fresh, weak, &[]);
         assert!(seen.len() > 10, "{seen}");
@@ -327,11 +360,13 @@ fn a_call_takes_some_thousand_words_of_whatever_length() {
         ("return redis.call('lrange', 'l', 6998, -1)", "[\"6998\", \"6999\"]"),
         // Numbers are written out alike, however many words there are.
         (
-            "local t = {} for i = 1, 600 do t[i] = i / 8 end redis.call('rpush', 'n', unpack(t)) return redis.call('lrange', 'n', 0, 1)",
+            "local t = {} for i = 1, 600 do t[i] = i / 8 end redis.call('rpush', 'n', unpack(t)) return \
+             redis.call('lrange', 'n', 0, 1)",
             "[\"0.125\", \"0.25\"]",
         ),
         (
-            "local t = {} for i = 1, 6999 do t[i] = string.rep(i % 10, 1500) end return redis.call('rpush', 'm', unpack(t))",
+            "local t = {} for i = 1, 6999 do t[i] = string.rep(i % 10, 1500) end return redis.call('rpush', \
+             'm', unpack(t))",
             "6999",
         ),
         (
@@ -351,11 +386,13 @@ fn a_call_takes_some_thousand_words_of_whatever_length() {
             "too many arguments",
         ),
         (
-            "local t = {} for i = 1, 600 do t[i] = 'x' end t[300] = {} return redis.call('rpush', 'm', unpack(t))",
+            "local t = {} for i = 1, 600 do t[i] = 'x' end t[300] = {} return redis.call('rpush', 'm', \
+             unpack(t))",
             "must be strings or integers",
         ),
         (
-            "local t = {} for i = 1, 600 do t[i] = 'x' end return redis.call('rpush', 'm', unpack(t, 1, 601))",
+            "local t = {} for i = 1, 600 do t[i] = 'x' end return redis.call('rpush', 'm', unpack(t, 1, \
+             601))",
             "must be strings or integers",
         ),
         ("return redis.call('get', 'a', nil)", "must be strings or integers"),
@@ -370,7 +407,8 @@ fn a_call_takes_some_thousand_words_of_whatever_length() {
 #[test]
 fn the_place_of_an_error_is_the_line_that_has_called() {
     let mut replica = Replica::new(1);
-    // Lua leaves no trace of a function that returns what another one gives; a command is none of its functions.
+    // Lua leaves no trace of a function that returns what another one gives; a command is none of its
+    // functions.
     for (code, line) in [
         ("return redis.call('nope')", Some(1)),
         ("local x = redis.call('nope') return x", Some(1)),
@@ -379,7 +417,8 @@ fn the_place_of_an_error_is_the_line_that_has_called() {
         ("local function f()\n return redis.call('nope') end\n return f()", Some(2)),
         ("local function f()\n return (redis.call('nope')) end\n local x = f() return x", Some(2)),
         (
-            "local function f()\n return redis.call('nope') end local function g()\n return f() end\n return g()",
+            "local function f()\n return redis.call('nope') end local function g()\n return f() end\n return \
+             g()",
             Some(2),
         ),
         ("local c = redis.call\n return c('nope')", Some(2)),
@@ -454,7 +493,13 @@ fn large_results_and_many_arguments_are_no_trouble() {
     words.extend((0..20_000).map(|i| format!("w{i}").into_bytes()));
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
     assert_eq!(replica.run_args(0, &words), "[5000, 15000, \"w19999\"]");
-    assert_eq!(replica.eval("local t = {} for i = 1, 20000 do t['x' .. i] = 'y' end local n = 0 for _ in pairs(cmsgpack.unpack(cmsgpack.pack(t))) do n = n + 1 end return n"), "20000");
+    assert_eq!(
+        replica.eval(
+            "local t = {} for i = 1, 20000 do t['x' .. i] = 'y' end local n = 0 for _ in \
+         pairs(cmsgpack.unpack(cmsgpack.pack(t))) do n = n + 1 end return n"
+        ),
+        "20000"
+    );
     let set = replica
         .eval("redis.setresp(3) local t = {} for i = 1, 20000 do t['x' .. i] = true end return {set = t}");
     assert_eq!(set.matches("\"x").count(), 20_000);
@@ -467,7 +512,9 @@ fn large_results_and_many_arguments_are_no_trouble() {
         ),
         // More than Lua's own functions return: they grow on their way.
         (
-            "local function f(n, ...) if n == 0 then return redis.call('del', ...) end return f(n - 1, 'a', 'b', 'c', 'd', 'e', 'f', 'g', 'h', 'i', 'j', 'k', 'l', 'm', 'n', 'o', 'p', 'q', 'r', 's', 't', ...) end return f(2000)",
+            "local function f(n, ...) if n == 0 then return redis.call('del', ...) end return f(n - 1, 'a', \
+             'b', 'c', 'd', 'e', 'f', 'g', 'h', 'i', 'j', 'k', 'l', 'm', 'n', 'o', 'p', 'q', 'r', 's', 't', \
+             ...) end return f(2000)",
             "too many arguments",
         ),
         (
@@ -478,7 +525,9 @@ fn large_results_and_many_arguments_are_no_trouble() {
         let reply = replica.eval(code);
         assert!(reply.starts_with("-ERR") && reply.contains(error), "{code}: {reply}");
     }
-    let nested = "local t = {} for i = 1, 7000 do t[i] = 'x' end local function f(n) return (string.gsub('a', 'a', function() if n < 50 then return f(n + 1) end return #redis.call('mget', unpack(t)) end, 1, unpack(t))) end return f(1)";
+    let nested = "local t = {} for i = 1, 7000 do t[i] = 'x' end local function f(n) return \
+                  (string.gsub('a', 'a', function() if n < 50 then return f(n + 1) end return \
+                  #redis.call('mget', unpack(t)) end, 1, unpack(t))) end return f(1)";
     assert_eq!(replica.eval(nested), "\"7000\"");
 }
 
@@ -542,7 +591,8 @@ fn powers_are_the_same_on_every_machine() {
         if !base.is_finite() || !expected.is_normal() {
             continue;
         }
-        let code = "return struct.pack('>d', struct.unpack('>d', ARGV[1]) ^ struct.unpack('>d', ARGV[2])) .. struct.pack('>d', math.pow(struct.unpack('>d', ARGV[1]), struct.unpack('>d', ARGV[2])))";
+        let code = "return struct.pack('>d', struct.unpack('>d', ARGV[1]) ^ struct.unpack('>d', ARGV[2])) .. \
+                    struct.pack('>d', math.pow(struct.unpack('>d', ARGV[1]), struct.unpack('>d', ARGV[2])))";
         let bytes = [expected.to_be_bytes(), expected.to_be_bytes()].concat();
         let reply = replica
             .run_args(0, &[b"EVAL", code.as_bytes(), b"0", &base.to_be_bytes(), &exponent.to_be_bytes()]);
@@ -585,7 +635,10 @@ fn what_scripts_say_to_the_log_is_handed_out_once() {
     assert_eq!(lines, [(LogLevel::Warning, "one 2 three ".to_owned()), (LogLevel::Debug, "four".to_owned())]);
     assert!(replica.keyspace.take_script_lines().is_empty());
     // Also if the script runs twice or fails, but not on a replica without a waiting client.
-    replica.eval("redis.log(3, 'large') local t = {} for i = 1, 700 do t[i] = string.rep('x', 100000) .. i end error('no')");
+    replica.eval(
+        "redis.log(3, 'large') local t = {} for i = 1, 700 do t[i] = string.rep('x', 100000) .. i \
+                  end error('no')",
+    );
     assert_eq!(replica.keyspace.take_script_lines().len(), 1);
     let mut batch = quorate_keyspace::batch::BatchBuilder::new();
     batch.command(0, &[b"EVAL", code.as_bytes(), b"0"]);
@@ -693,14 +746,19 @@ fn a_library_sees_little_while_it_is_loaded() {
         assert_eq!(
             reply,
             format!(
-                "-ERR Error registering functions: ERR user_function:2: Script attempted to access nonexistent global variable '{missing}'"
+                "-ERR Error registering functions: ERR user_function:2: Script attempted to access \
+                 nonexistent global variable '{missing}'"
             )
         );
     }
     assert_eq!(load("while true do end"), "-ERR Error registering functions: ERR FUNCTION LOAD timeout");
     assert_eq!(
         load(
-            "local r = redis local n = 0 redis.log(redis.LOG_DEBUG, 'x') redis.register_function('f', function() n = n + 1 return {n, type(math), type(redis.call)} end) redis.register_function('g', function() r.x = 1 end) redis.register_function('h', function() r.register_function('i', function() end) end) redis.register_function('j', function() redis.register_function('i', function() end) end)"
+            "local r = redis local n = 0 redis.log(redis.LOG_DEBUG, 'x') redis.register_function('f', \
+             function() n = n + 1 return {n, type(math), type(redis.call)} end) redis.register_function('g', \
+             function() r.x = 1 end) redis.register_function('h', function() r.register_function('i', \
+             function() end) end) redis.register_function('j', function() redis.register_function('i', \
+             function() end) end)"
         ),
         "\"l\""
     );

@@ -73,16 +73,21 @@ fn indexes_and_aliases_share_their_names() {
 fn options_are_stored_in_one_order() {
     for (given, stored) in [
         (
-            "score 1.0 stopwords 1 The nohl nofreqs language German prefix 2 a b schema t text sortable nostem weight 2.0 weight numeric",
-            "HASH PREFIX 2 a b LANGUAGE german NOFREQS NOHL STOPWORDS 1 the SCHEMA t TEXT WEIGHT 2 NOSTEM SORTABLE weight NUMERIC",
+            "score 1.0 stopwords 1 The nohl nofreqs language German prefix 2 a b schema t text sortable \
+             nostem weight 2.0 weight numeric",
+            "HASH PREFIX 2 a b LANGUAGE german NOFREQS NOHL STOPWORDS 1 the SCHEMA t TEXT WEIGHT 2 NOSTEM \
+             SORTABLE weight NUMERIC",
         ),
         (
             "SCHEMA a TAG SORTABLE CASESENSITIVE INDEXMISSING INDEXEMPTY a AS b TEXT NOINDEX SORTABLE",
-            "HASH PREFIX 1  SCHEMA a TAG SEPARATOR , CASESENSITIVE INDEXEMPTY INDEXMISSING SORTABLE UNF a AS b TEXT SORTABLE NOINDEX",
+            "HASH PREFIX 1  SCHEMA a TAG SEPARATOR , CASESENSITIVE INDEXEMPTY INDEXMISSING SORTABLE UNF a AS \
+             b TEXT SORTABLE NOINDEX",
         ),
         (
-            "ON JSON SCORE 0.5 SCHEMA $.a[*] TAG $.v AS v VECTOR hnsw 10 dim 2 epsilon 0.01 type int8 initial_cap 9 distance_metric ip",
-            "JSON PREFIX 1  SCORE 0.5 SCHEMA $.a[*] TAG $.v AS v VECTOR HNSW 10 TYPE INT8 DIM 2 DISTANCE_METRIC IP M 16 EF_CONSTRUCTION 200",
+            "ON JSON SCORE 0.5 SCHEMA $.a[*] TAG $.v AS v VECTOR hnsw 10 dim 2 epsilon 0.01 type int8 \
+             initial_cap 9 distance_metric ip",
+            "JSON PREFIX 1  SCORE 0.5 SCHEMA $.a[*] TAG $.v AS v VECTOR HNSW 10 TYPE INT8 DIM 2 \
+             DISTANCE_METRIC IP M 16 EF_CONSTRUCTION 200",
         ),
     ] {
         let mut r = Replica::new(1);

@@ -1,4 +1,5 @@
-//! Sets, hashes, bitmaps and HyperLogLogs of every size on several replicas: restoring a snapshot changes nothing (R11).
+//! Sets, hashes, bitmaps and HyperLogLogs of every size on several replicas: restoring a snapshot changes
+//! nothing (R11).
 
 use quorate_keyspace::{Random, Restore, batch::BatchBuilder};
 

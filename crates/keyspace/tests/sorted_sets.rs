@@ -361,8 +361,8 @@ fn random_members() {
     );
 }
 
-/// Fails if these counts are no fair draw from equally likely outcomes: four standard deviations above the mean of
-/// chi-square. Seeds are fixed.
+/// Fails if these counts are no fair draw from equally likely outcomes: four standard deviations above the
+/// mean of chi-square. Seeds are fixed.
 fn assert_fair(counts: &[u32]) {
     let freedom = (counts.len() - 1) as f64;
     let mean = counts.iter().map(|n| f64::from(*n)).sum::<f64>() / counts.len() as f64;

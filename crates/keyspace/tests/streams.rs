@@ -1,4 +1,5 @@
-//! Stream commands reply as Redis does. Each line is a command and its reply. The log's time starts at 1000000 ms.
+//! Stream commands reply as Redis does. Each line is a command and its reply. The log's time starts at
+//! 1000000 ms.
 
 use crate::transcript::{Server, check};
 

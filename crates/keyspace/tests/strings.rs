@@ -1,4 +1,5 @@
-//! String commands reply as Redis does. Each line is a command and its reply; `@` sets the log's time in milliseconds.
+//! String commands reply as Redis does. Each line is a command and its reply; `@` sets the log's time in
+//! milliseconds.
 
 use crate::transcript::{Server, check};
 

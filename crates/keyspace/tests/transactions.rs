@@ -157,7 +157,8 @@ fn what_groups_keep_of_a_stream_is_no_change_of_it() {
     }
     let loud_and_quiet: &[&[u8]] = &[
         b"EVAL",
-        b"redis.call('XACK','k','g','1-1') redis.call(unpack(ARGV)) redis.call('XGROUP','CREATE','k','h','0')",
+        b"redis.call('XACK','k','g','1-1') redis.call(unpack(ARGV)) \
+          redis.call('XGROUP','CREATE','k','h','0')",
         b"0",
     ];
     let change = |words: &[&str]| {

@@ -1,6 +1,7 @@
 //! The indexes that avoid unrelated work skip no client that can be served, and no job (R216).
 //!
-//! The second replica of a [`Pair`] is restored after each entry. It has no baseline of a queue, and so looks up all awaited jobs.
+//! The second replica of a [`Pair`] is restored after each entry. It has no baseline of a queue, and so looks
+//! up all awaited jobs.
 
 use quorate_data::random::Random;
 

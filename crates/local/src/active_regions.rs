@@ -1,4 +1,5 @@
-//! Active-active regions on one host. Each is a cluster in a directory of its name. A proxy between them adds the latency.
+//! Active-active regions on one host. Each is a cluster in a directory of its name. A proxy between them adds
+//! the latency.
 #![allow(clippy::disallowed_methods, reason = "a subcommand that uses real files and real time")]
 
 use std::path::Path;
@@ -118,8 +119,10 @@ pub(crate) fn table(clusters: &[LocalCluster]) -> String {
     let [east, west] =
         [0, 1].map(|region| clusters[region].nodes()[0].addr.rsplit(':').next().unwrap_or_default());
     lines.push(format!(
-        "\nEvery region accepts every command. Try:\n  redis-cli -p {east} INCR views\n  redis-cli -p {west} INCR views\n  \
-         redis-cli -p {west} LOCK east:lock 5000\n  redis-cli -p {west} QUORATE REGION STATUS\nCtrl-C stops all nodes."
+        "\n\
+         Every region accepts every command. Try:\n  redis-cli -p {east} INCR views\n  redis-cli -p {west} \
+         INCR views\n  redis-cli -p {west} LOCK east:lock 5000\n  redis-cli -p {west} QUORATE REGION STATUS\n\
+         Ctrl-C stops all nodes."
     ));
     lines.join("\n")
 }

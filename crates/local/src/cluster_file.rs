@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 /// Written once every node serves, and renamed when the nodes stop.
 const FILE: &str = "cluster.json";
-/// The name of the file while the nodes are down or starting, so that a script that waits for `cluster.json` sees no stale data.
+/// The name of the file while the nodes are down or starting, so that a script that waits for `cluster.json`
+/// sees no stale data.
 const LAST: &str = "cluster.last.json";
 
 /// The nodes of a local cluster.

@@ -139,7 +139,8 @@ fn plan(command: &Dev, dir: PathBuf) -> anyhow::Result<ClusterSpec> {
     })
 }
 
-/// The nodes per region and the first port for restarting an existing cluster. Only a cluster without regions may grow.
+/// The nodes per region and the first port for restarting an existing cluster. Only a cluster without regions
+/// may grow.
 fn existing_layout(command: &Dev, last: &ClusterFile, regions: u16) -> anyhow::Result<(u16, u16)> {
     let nodes = u16::try_from(last.nodes.len())? / regions;
     let port = last
@@ -248,8 +249,9 @@ fn table(cluster: &LocalCluster) -> String {
     let port = |node: &LocalNode| node.addr.rsplit(':').next().unwrap_or_default().to_owned();
     let (first, last) = (&cluster.nodes()[0], &cluster.nodes()[cluster.nodes().len() - 1]);
     lines.push(format!(
-        "\nEvery node accepts every command. Try:\n  redis-cli -p {} SET greeting hello\n  redis-cli -p {} GET greeting\n  \
-         quorate status --addr {}",
+        "\n\
+         Every node accepts every command. Try:\n  redis-cli -p {} SET greeting hello\n  redis-cli -p {} GET \
+         greeting\n  quorate status --addr {}",
         port(first),
         port(last),
         first.addr
@@ -315,11 +317,13 @@ pub struct Dev {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=128))]
     pub shards: Option<u16>,
 
-    /// Number of regions. With 2, the nodes of east are followed by those of west, its standby [default: 1, or that of the cluster in DIR]
+    /// Number of regions. With 2, the nodes of east are followed by those of west, its standby [default: 1,
+    /// or that of the cluster in DIR]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=5))]
     pub regions: Option<u16>,
 
-    /// Make each of two to five regions a cluster that accepts writes. All share their keys, except that east is the home of `east:*`, and so on
+    /// Make each of two to five regions a cluster that accepts writes. All share their keys, except that east
+    /// is the home of `east:*`, and so on
     #[arg(long)]
     pub active_active: bool,
 

@@ -1,5 +1,5 @@
-//! A cluster of real `quorate server` processes on one host. [`LocalCluster`] starts, monitors and stops them for `quorate dev`, `quorate
-//! demo` and `quorate torture`.
+//! A cluster of real `quorate server` processes on one host. [`LocalCluster`] starts, monitors and stops them
+//! for `quorate dev`, `quorate demo` and `quorate torture`.
 //!
 //! | module | contents |
 //! |---|---|
@@ -91,12 +91,13 @@ pub struct ClusterSpec {
     pub port: u16,
     /// The parameters of every node, each `NAME=VALUE`.
     pub sets: Vec<String>,
-    /// Set if a fault-injecting proxy sits between the nodes. Node i then announces this port + i - 1, so the others connect to the proxy
-    /// at that port + 10000.
+    /// Set if a fault-injecting proxy sits between the nodes. Node i then announces this port + i - 1, so the
+    /// others connect to the proxy at that port + 10000.
     pub announced: Option<u16>,
     /// Where each node runs. Empty if all run on 127.0.0.1.
     pub places: Vec<NodeHost>,
-    /// Whether the caller has mounted a separate disk for each node. The data is on that disk, but the log file is not.
+    /// Whether the caller has mounted a separate disk for each node. The data is on that disk, but the log
+    /// file is not.
     pub own_disks: bool,
     /// Whether the second half of the nodes is a standby region. See [`regions`].
     pub has_regions: bool,
@@ -194,7 +195,8 @@ impl LocalCluster {
 
     /// Starts the nodes in the order of their IDs, and waits until each serves and has its role.
     ///
-    /// Call it on a thread that lives as long as the process, because the nodes are killed when that thread exits.
+    /// Call it on a thread that lives as long as the process, because the nodes are killed when that thread
+    /// exits.
     pub fn start(&mut self, limit: Duration, stop: &StopFlag) -> anyhow::Result<()> {
         let deadline = Instant::now() + limit;
         make_secret(&self.secret_file)
@@ -202,8 +204,8 @@ impl LocalCluster {
         for at in 0..self.nodes.len() {
             let node = &mut self.nodes[at];
             node.start()?;
-            // New nodes join one at a time, so that the first ones become the voters. Existing members are started together, because none
-            // serves until a majority is running.
+            // New nodes join one at a time, so that the first ones become the voters. Existing members are
+            // started together, because none serves until a majority is running.
             if !node.has_data {
                 let id = node.id;
                 self.wait(deadline, stop, |cluster| cluster.ping(id))?;
@@ -251,8 +253,8 @@ impl LocalCluster {
         self.node_mut(id).start()
     }
 
-    /// Prepares a stopped node that was removed from its cluster to rejoin as a new member. Deletes its data and gives it an unused node
-    /// ID.
+    /// Prepares a stopped node that was removed from its cluster to rejoin as a new member. Deletes its data
+    /// and gives it an unused node ID.
     pub fn reset_as_new_member(&mut self, id: u64) -> anyhow::Result<()> {
         let others: Vec<String> =
             self.nodes.iter().filter(|node| node.id != id).map(|node| node.announced.clone()).collect();
@@ -290,7 +292,8 @@ impl LocalCluster {
         }
     }
 
-    /// Sends SIGTERM to all nodes, and SIGKILL to those that are still running after `STOP_TIMEOUT`. Returns the number that were killed.
+    /// Sends SIGTERM to all nodes, and SIGKILL to those that are still running after `STOP_TIMEOUT`. Returns
+    /// the number that were killed.
     pub fn stop(&mut self) -> usize {
         let deadline = Instant::now() + STOP_TIMEOUT;
         for child in self.nodes.iter().filter_map(|node| node.child.as_ref()) {
@@ -334,8 +337,8 @@ impl LocalCluster {
             for port in PORT_OFFSETS.map(|offset| port + offset) {
                 TcpListener::bind(("127.0.0.1", port)).map_err(|error| {
                     anyhow::anyhow!(
-                        "port {port}, which node {} needs, is not free ({error}): is this cluster already running? If not, choose \
-                         other ports with --port",
+                        "port {port}, which node {} needs, is not free ({error}): is this cluster already \
+                         running? If not, choose other ports with --port",
                         node.id
                     )
                 })?;
@@ -506,7 +509,8 @@ impl LocalNode {
         let log = self.open_log().with_context(|| format!("the log file {}", self.log_path().display()))?;
         let mut command = Command::new(&self.argv[0]);
         command.args(&self.argv[1..]).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        // With its own process group the node does not get Ctrl-C from the terminal. The parent does, and stops its nodes.
+        // With its own process group the node does not get Ctrl-C from the terminal. The parent does, and
+        // stops its nodes.
         command.process_group(0);
         command.envs(self.boot_id.as_ref().map(|path| (BOOT_ID_FILE, path)));
         parent::bind(&mut command);
@@ -588,8 +592,8 @@ mod tests {
         );
         assert_eq!(
             second.argv[1..].join(" "),
-            "server --listen 127.0.0.1:7002 --data-dir /tmp/x/node-2 --node-id 2 \
-             --cluster-secret-file /tmp/x/cluster-secret --join 127.0.0.1:7001 --set cores=1 --set appendfsync=everysec"
+            "server --listen 127.0.0.1:7002 --data-dir /tmp/x/node-2 --node-id 2 --cluster-secret-file \
+             /tmp/x/cluster-secret --join 127.0.0.1:7001 --set cores=1 --set appendfsync=everysec"
         );
         assert!(!cluster.nodes[0].argv.contains(&"--join".to_owned()), "the first node creates the cluster");
     }

@@ -1,7 +1,8 @@
 //! Network faults through a TCP proxy that carries every connection between two nodes.
 //!
-//! A cut link holds data back without losing it, as TCP would by retransmitting until the partition heals. New connections over it stall. A
-//! slow link delays its data. A latency also delays it, but does not limit the throughput.
+//! A cut link holds data back without losing it, as TCP would by retransmitting until the partition heals.
+//! New connections over it stall. A slow link delays its data. A latency also delays it, but does not limit
+//! the throughput.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "the proxy connects real processes")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,7 +49,8 @@ pub enum CallerId {
     Handshake,
     /// By its source address: node i connects from 127.0.1.i.
     Address,
-    /// By the name in the first request of an active-active region: `region1` is caller 1, and so is the first of [`ACTIVE_NAMES`].
+    /// By the name in the first request of an active-active region: `region1` is caller 1, and so is the
+    /// first of [`ACTIVE_NAMES`].
     RegionName,
 }
 
@@ -210,7 +212,8 @@ fn by_address(address: IpAddr) -> u64 {
     }
 }
 
-/// Maps a current or former member ID to the ID of its machine. A replaced node rejoins under a new member ID.
+/// Maps a current or former member ID to the ID of its machine. A replaced node rejoins under a new member
+/// ID.
 pub fn machine_id(number: u64) -> u64 {
     number % NODE_ID_STEP
 }

@@ -1,5 +1,5 @@
-//! Two regions on one host. The first half of the nodes is `east`, and the second half is `west`. A proxy between the nodes adds the
-//! latency.
+//! Two regions on one host. The first half of the nodes is `east`, and the second half is `west`. A proxy
+//! between the nodes adds the latency.
 
 use std::fs;
 use std::time::Duration;

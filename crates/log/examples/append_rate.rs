@@ -2,8 +2,8 @@
 //!
 //! `cargo run --release -p quorate-log --example append_rate -- [DIR] [SECONDS] [BYTES]`
 //!
-//! The rounds keep 1, 16 and 64 appends outstanding: each completion issues the next append. The log is created in a subdirectory of DIR
-//! and removed afterwards.
+//! The rounds keep 1, 16 and 64 appends outstanding: each completion issues the next append. The log is
+//! created in a subdirectory of DIR and removed afterwards.
 
 #![allow(clippy::print_stdout, clippy::disallowed_types, clippy::disallowed_methods, reason = "it measures")]
 
@@ -28,8 +28,8 @@ struct Load {
     ended: Sender<()>,
 }
 
-/// Appends the next entry, and repeats when it completes. Indexes stay in order because appends are issued from completions, which run one
-/// at a time.
+/// Appends the next entry, and repeats when it completes. Indexes stay in order because appends are issued
+/// from completions, which run one at a time.
 fn append(load: Arc<Load>) {
     let index = load.next.fetch_add(1, Ordering::Relaxed);
     let entry = Entry { index, term: 1, kind: 0, payload: load.payload.clone() };
@@ -80,7 +80,8 @@ fn measure(dir: &Path, durability: Durability, outstanding: usize, seconds: u64,
     let (stats, elapsed) = (log.stats(), start.elapsed().as_secs_f64());
     let rate = |count: u64| count as f64 / elapsed;
     println!(
-        "{durability:?}, {outstanding:3} outstanding: {:9.0} appends/s {:8.0} groups/s {:8.0} fsyncs/s {:7.1} MB/s",
+        "{durability:?}, {outstanding:3} outstanding: {:9.0} appends/s {:8.0} groups/s {:8.0} fsyncs/s \
+         {:7.1} MB/s",
         rate(load.completed.load(Ordering::Relaxed)),
         rate(stats.groups - before.groups),
         rate(stats.fsyncs - before.fsyncs),

@@ -1,8 +1,9 @@
 //! The commit index of each shard, stored at the end of the `watermark` file.
 //!
-//! Raft needs no stored commit index. A node needs one to notice that a leader lacks committed entries, which happens if the data
-//! directories of other nodes were rolled back. A mark may be out of date or missing, but it never claims too much. No append waits for
-//! it, and the periodic fsync of the watermark makes it durable.
+//! Raft needs no stored commit index. A node needs one to notice that a leader lacks committed entries, which
+//! happens if the data directories of other nodes were rolled back. A mark may be out of date or missing, but
+//! it never claims too much. No append waits for it, and the periodic fsync of the watermark makes it
+//! durable.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -47,7 +48,8 @@ impl MarkSchedule {
     }
 }
 
-/// The write of all marks, unless there are none. It has each mark twice, because a crash may tear the write within one.
+/// The write of all marks, unless there are none. It has each mark twice, because a crash may tear the write
+/// within one.
 pub(crate) fn write_op(watermark: &Arc<Path>, shards: &BTreeMap<ShardId, Shard>) -> Option<Op> {
     let mut bytes = Vec::with_capacity(2 * shards.len() * MARK_BYTES);
     for (id, shard) in shards {

@@ -15,8 +15,9 @@ const IDS_PER_GENERATION: u32 = 1000;
 
 /// Which shard an entry belongs to. All shards of a node share one [`Log`](crate::Log).
 ///
-/// The shards other than shard 0 can be closed together, and their numbers are then used again by the next *generation*. The ID has both:
-/// 2003 is shard 3 of generation 2. So no entry, vote, file or message of a closed shard is taken for one of its successor (R231).
+/// The shards other than shard 0 can be closed together, and their numbers are then used again by the next
+/// *generation*. The ID has both: 2003 is shard 3 of generation 2. So no entry, vote, file or message of a
+/// closed shard is taken for one of its successor (R231).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u32);
 

@@ -1,7 +1,8 @@
 //! The current [generation](ShardId) of shards.
 //!
-//! It is stored as a vote and as an empty shard, both under an ID that no shard has. So it survives the loss of the `votes` file, and a
-//! cut of the log. A node that forgot it would look for the snapshots of closed shards.
+//! It is stored as a vote and as an empty shard, both under an ID that no shard has. So it survives the loss
+//! of the `votes` file, and a cut of the log. A node that forgot it would look for the snapshots of closed
+//! shards.
 
 use std::io;
 use std::path::Path;

@@ -21,8 +21,8 @@ pub(crate) const GROUP_BYTES_MAX: u64 = 16 << 20;
 /// Payloads up to this length are copied after their header, which is cheaper than a separate buffer.
 const PAYLOAD_COPIED_BYTES_MAX: usize = 512;
 
-/// The records and votes of one group commit. A record gets its LSN when it joins the group. Header checksums depend on the state at
-/// submission, so [`Writer::build`] computes them.
+/// The records and votes of one group commit. A record gets its LSN when it joins the group. Header checksums
+/// depend on the state at submission, so [`Writer::build`] computes them.
 #[derive(Default)]
 pub(crate) struct Group {
     /// Set if the group starts a new segment.
@@ -62,7 +62,8 @@ pub(crate) enum ControlOp {
     Close,
 }
 
-/// The write position, as it will be once all submissions complete. Only the owner of this value may submit a group.
+/// The write position, as it will be once all submissions complete. Only the owner of this value may submit a
+/// group.
 pub(crate) struct Writer {
     pub(crate) dir: PathBuf,
     pub(crate) segment_bytes: u64,
@@ -75,9 +76,11 @@ pub(crate) struct Writer {
     /// The segment file is recycled.
     pub(crate) is_recycled: bool,
     pub(crate) watermark: Watermark,
-    /// The `watermark` file, once this run has replaced it. Until the run's first segment, the old file is the evidence of a lost tail.
+    /// The `watermark` file, once this run has replaced it. Until the run's first segment, the old file is
+    /// the evidence of a lost tail.
     pub(crate) watermark_path: Option<Arc<Path>>,
-    /// Files that the disk queue may still have open from an earlier log of this process, although they were replaced since.
+    /// Files that the disk queue may still have open from an earlier log of this process, although they were
+    /// replaced since.
     pub(crate) stale_handles: Vec<Arc<Path>>,
 }
 
@@ -159,7 +162,8 @@ impl Writer {
         built
     }
 
-    /// Records the new end of the log. This follows the group's write and fsync, so that the record never claims too much (R193).
+    /// Records the new end of the log. This follows the group's write and fsync, so that the record never
+    /// claims too much (R193).
     fn advance_watermark(&mut self, group: &Group, durable: u64, built: &mut GroupOps) {
         let old = self.watermark;
         let new = Watermark {
@@ -218,7 +222,8 @@ impl Writer {
         }
     }
 
-    /// Switches to a new segment. The old one is fsynced first, because the new start record asserts that it is durable.
+    /// Switches to a new segment. The old one is fsynced first, because the new start record asserts that it
+    /// is durable.
     fn roll(&mut self, roll: Roll, prepared: Option<(u64, bool)>, out: &mut Buffers, built: &mut GroupOps) {
         self.sync(built);
         built.ops.push(Op::Close { path: self.segment.path.clone() });
@@ -291,7 +296,8 @@ pub(crate) fn recycle_ops(dir: &Path, id: SegmentId, spare: PathBuf) -> Vec<Op> 
     ]
 }
 
-/// The buffers of one vectored write. Headers and small payloads are copied together; large payloads are not copied.
+/// The buffers of one vectored write. Headers and small payloads are copied together; large payloads are not
+/// copied.
 struct Buffers {
     done: Vec<Bytes>,
     gathering: BytesMut,

@@ -1,11 +1,13 @@
-//! The write-ahead log (WAL), which stores the Raft logs and votes of all shards of a node. It does not interpret entries.
+//! The write-ahead log (WAL), which stores the Raft logs and votes of all shards of a node. It does not
+//! interpret entries.
 //!
-//! [`Log`] is the interface: append, read, truncate, purge, save a vote. [`Log::open`] runs crash recovery and returns a [`Recovery`],
-//! which tells a replica whether it may vote and acknowledge.
+//! [`Log`] is the interface: append, read, truncate, purge, save a vote. [`Log::open`] runs crash recovery
+//! and returns a [`Recovery`], which tells a replica whether it may vote and acknowledge.
 //!
-//! On disk, a log is a directory with segments (`00000000000000000001.log`, …), the latest votes (`votes`), state that one run of the
-//! node leaves for the next (`run`) and a second record of the log's end (`watermark`). The last three are the *control files*.
-//! An LSN (log sequence number) is a byte position in the stream of records across all segments.
+//! On disk, a log is a directory with segments (`00000000000000000001.log`, …), the latest votes (`votes`),
+//! state that one run of the node leaves for the next (`run`) and a second record of the log's end
+//! (`watermark`). The last three are the *control files*. An LSN (log sequence number) is a byte position in
+//! the stream of records across all segments.
 //!
 //! The modules, from the bottom up:
 //!

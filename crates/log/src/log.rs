@@ -1,4 +1,5 @@
-//! The interface of the write-ahead log: accepts requests, submits them to the disk and runs their completions.
+//! The interface of the write-ahead log: accepts requests, submits them to the disk and runs their
+//! completions.
 
 use std::io;
 use std::ops::Range;
@@ -29,12 +30,13 @@ use crate::watermark::{Watermark, boot_hash};
 
 /// The write-ahead log of a node, shared by all its shards. Clones refer to the same log.
 ///
-/// Only [`open`](Log::open) and [`read`](Log::read) block on the disk, unless [inline writes](Log::set_inline_writes) are enabled. Each `done` is
-/// called exactly once, in request order, with no lock held. It runs on the disk's thread, or immediately on the caller's if there is
-/// nothing to wait for (the request is rejected, changes nothing, or was written inline).
+/// Only [`open`](Log::open) and [`read`](Log::read) block on the disk, unless [inline
+/// writes](Log::set_inline_writes) are enabled. Each `done` is called exactly once, in request order, with no
+/// lock held. It runs on the disk's thread, or immediately on the caller's if there is nothing to wait for
+/// (the request is rejected, changes nothing, or was written inline).
 ///
-/// Group commit: requests that arrive while the disk is busy form one group, with one write and one fsync for all shards. The previous
-/// group's completion submits it first thing, so no timer or extra thread is needed.
+/// Group commit: requests that arrive while the disk is busy form one group, with one write and one fsync for
+/// all shards. The previous group's completion submits it first thing, so no timer or extra thread is needed.
 ///
 /// After a failed write or fsync, nothing more is written and every request fails (R7).
 #[derive(Clone)]
@@ -56,7 +58,8 @@ impl PendingRead {
         self.steps.needs_disk()
     }
 
-    /// Takes the next [step](Self::step) on a thread of the disk, and passes the read and the result to `done`.
+    /// Takes the next [step](Self::step) on a thread of the disk, and passes the read and the result to
+    /// `done`.
     pub fn step_in_background(
         mut self,
         done: impl FnOnce(Self, io::Result<Option<Vec<Entry>>>) + Send + 'static,
@@ -67,8 +70,8 @@ impl PendingRead {
         }));
     }
 
-    /// Reads up to about 1 MiB, blocking on the disk. Returns the entries once all are read, which is on the first call if they are cached.
-    /// Errors are those of [`Log::read`].
+    /// Reads up to about 1 MiB, blocking on the disk. Returns the entries once all are read, which is on the
+    /// first call if they are cached. Errors are those of [`Log::read`].
     pub fn step(&mut self) -> io::Result<Option<Vec<Entry>>> {
         let shared = &self.log.shared;
         self.steps.step(&*shared.disk).map_err(|error| {
@@ -94,15 +97,17 @@ struct Shared {
 }
 
 impl Log {
-    /// Opens the log in `dir`, creating it if necessary, and runs crash recovery (R6). The caller must have locked the data directory.
-    /// Blocks, so use it only at startup.
+    /// Opens the log in `dir`, creating it if necessary, and runs crash recovery (R6). The caller must have
+    /// locked the data directory. Blocks, so use it only at startup.
     ///
-    /// A log whose durable part is corrupt opens read-only. See [`Recovery::damage`] and [`Log::discard_damaged`].
+    /// A log whose durable part is corrupt opens read-only. See [`Recovery::damage`] and
+    /// [`Log::discard_damaged`].
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Log, Recovery), OpenError> {
         Self::open_unless(disk, dir, options, |_| false)
     }
 
-    /// Like [`Log::open`], but a corrupt log opens like [`Log::open_read_only`], so that it can be repaired and recovered again.
+    /// Like [`Log::open`], but a corrupt log opens like [`Log::open_read_only`], so that it can be repaired
+    /// and recovered again.
     pub fn open_if_intact(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -111,8 +116,8 @@ impl Log {
         Self::open_unless(disk, dir, options, |report| report.corruption().is_some())
     }
 
-    /// Like [`Log::open_if_intact`], but a missing log is only reported, as [`Recovery::fresh`]. If it were created, the next start would
-    /// take it for complete (R193).
+    /// Like [`Log::open_if_intact`], but a missing log is only reported, as [`Recovery::fresh`]. If it were
+    /// created, the next start would take it for complete (R193).
     pub fn open_existing(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -138,7 +143,8 @@ impl Log {
         if recovered.needs_first_watermark {
             disk.run(Watermark::default().replace_ops(dir)).map_err(at)?;
         }
-        // Persist the loss suspicion before a write can destroy its evidence, and the run number before any segment uses it.
+        // Persist the loss suspicion before a write can destroy its evidence, and the run number before any
+        // segment uses it.
         disk.run(recovered.run.replace_ops(dir)).map_err(at)?;
         prepare_votes(&*disk, dir, &mut recovered).map_err(at)?;
         if report.corruption().is_some() {
@@ -149,8 +155,8 @@ impl Log {
         Ok((log, report))
     }
 
-    /// Recovers the log like [`Log::open`], for inspection only. Nothing on disk changes and all write requests are rejected, so the next
-    /// start sees the same state. Blocks.
+    /// Recovers the log like [`Log::open`], for inspection only. Nothing on disk changes and all write
+    /// requests are rejected, so the next start sees the same state. Blocks.
     pub fn open_read_only(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -232,8 +238,9 @@ impl Log {
         Log::new(disk, state)
     }
 
-    /// Allows small writes to execute on the calling thread, which saves thread wake-ups. Off by default. The disk may then stall the
-    /// caller occasionally, so leave it off if other nodes wait for this node's heartbeats or votes (R20).
+    /// Allows small writes to execute on the calling thread, which saves thread wake-ups. Off by default. The
+    /// disk may then stall the caller occasionally, so leave it off if other nodes wait for this node's
+    /// heartbeats or votes (R20).
     pub fn set_inline_writes(&self, inline_writes: bool) {
         self.shared.inline_writes.store(inline_writes, Ordering::Relaxed);
     }
@@ -253,23 +260,24 @@ impl Log {
         self.shared.state().options.segment_bytes
     }
 
-    /// Whether an append usually completes before [`Log::append`] returns, in which case batching gains nothing.
+    /// Whether an append usually completes before [`Log::append`] returns, in which case batching gains
+    /// nothing.
     pub fn appends_inline(&self) -> bool {
         self.shared.inline_writes.load(Ordering::Relaxed)
             && self.shared.state().options.durability == Durability::EverySecond
     }
 
-    /// Appends entries after the shard's last one. They are readable immediately. `done` is called once they are fsynced, or under
-    /// [`Durability::EverySecond`] once they are written.
+    /// Appends entries after the shard's last one. They are readable immediately. `done` is called once they
+    /// are fsynced, or under [`Durability::EverySecond`] once they are written.
     ///
-    /// If the indexes are not contiguous or a payload exceeds [`PAYLOAD_BYTES_MAX`], the call fails with `InvalidInput` and appends
-    /// nothing.
+    /// If the indexes are not contiguous or a payload exceeds [`PAYLOAD_BYTES_MAX`], the call fails with
+    /// `InvalidInput` and appends nothing.
     pub fn append(&self, shard: ShardId, entries: Vec<Entry>, done: Completion) {
         self.append_with_checksums(shard, entries.into_iter().map(|entry| (entry, None)).collect(), done);
     }
 
-    /// Like [`Log::append`], but accepts precomputed CRC-32C checksums, which saves time for large payloads. A wrong checksum shows up as
-    /// corruption when the entry is read back.
+    /// Like [`Log::append`], but accepts precomputed CRC-32C checksums, which saves time for large payloads.
+    /// A wrong checksum shows up as corruption when the entry is read back.
     pub fn append_with_checksums(
         &self,
         shard: ShardId,
@@ -299,25 +307,27 @@ impl Log {
         self.request(|state| state.append(shard, records, done));
     }
 
-    /// Removes the entries from `from_index` on. They do not reappear after a crash. Fails with `InvalidInput` if the index is already
-    /// purged.
+    /// Removes the entries from `from_index` on. They do not reappear after a crash. Fails with
+    /// `InvalidInput` if the index is already purged.
     pub fn truncate(&self, shard: ShardId, from_index: u64, done: Completion) {
         self.request(|state| state.truncate(shard, from_index, done));
     }
 
-    /// Log compaction: drops the entries up to `upto`, which a snapshot covers. If `upto` is past the last entry, the log becomes empty and
-    /// continues after `upto`. Segments without live entries are removed, oldest first.
+    /// Log compaction: drops the entries up to `upto`, which a snapshot covers. If `upto` is past the last
+    /// entry, the log becomes empty and continues after `upto`. Segments without live entries are removed,
+    /// oldest first.
     pub fn purge(&self, shard: ShardId, upto: IndexTerm, done: Completion) {
         self.request(|state| state.purge(shard, upto, done));
     }
 
-    /// Drops all entries, including those after `last`, because a snapshot up to `last` was installed. The next entry follows `last`.
+    /// Drops all entries, including those after `last`, because a snapshot up to `last` was installed. The
+    /// next entry follows `last`.
     pub fn reset(&self, shard: ShardId, last: IndexTerm, done: Completion) {
         self.request(|state| state.reset(shard, last, done));
     }
 
-    /// Replaces a shard's vote, which has at most [`VOTE_BYTES_MAX`] bytes. Two copies are fsynced in every durability mode. [`Log::vote`]
-    /// returns the new vote immediately.
+    /// Replaces a shard's vote, which has at most [`VOTE_BYTES_MAX`] bytes. Two copies are fsynced in every
+    /// durability mode. [`Log::vote`] returns the new vote immediately.
     pub fn save_vote(&self, shard: ShardId, vote: Bytes, done: Completion) {
         if vote.len() > VOTE_BYTES_MAX {
             let reason = format!("a vote is larger than {VOTE_BYTES_MAX} bytes");
@@ -326,7 +336,8 @@ impl Log {
         self.request(|state| state.save_vote(shard, vote, done));
     }
 
-    /// The latest vote of a shard. If [`Recovery::vote_lost`] is set, `None` does not prove that it never voted.
+    /// The latest vote of a shard. If [`Recovery::vote_lost`] is set, `None` does not prove that it never
+    /// voted.
     pub fn vote(&self, shard: ShardId) -> Option<Bytes> {
         self.shared.state().votes.get(shard)
     }
@@ -348,7 +359,8 @@ impl Log {
         ShardId::new(self.generation(), number)
     }
 
-    /// Durably closes the shards of all earlier generations. They keep their entries until [`Log::drop_closed_shards`].
+    /// Durably closes the shards of all earlier generations. They keep their entries until
+    /// [`Log::drop_closed_shards`].
     pub fn begin_generation(&self, generation: u32, done: Completion) {
         self.request(|state| state.begin_generation(generation, done));
     }
@@ -363,11 +375,11 @@ impl Log {
         self.shared.state().shards.get(&shard).map(Shard::state).unwrap_or_default()
     }
 
-    /// Returns the existing entries of `range` in order, up to `max_bytes` of payload but at least one if there is any. Entries that are
-    /// not cached are read from disk and verified, which blocks.
+    /// Returns the existing entries of `range` in order, up to `max_bytes` of payload but at least one if
+    /// there is any. Entries that are not cached are read from disk and verified, which blocks.
     ///
-    /// Fails with `NotFound` if the range starts at a purged entry, and with `InvalidData`, naming the file and offset, if an entry is
-    /// corrupt or its file is missing.
+    /// Fails with `NotFound` if the range starts at a purged entry, and with `InvalidData`, naming the file
+    /// and offset, if an entry is corrupt or its file is missing.
     pub fn read(&self, shard: ShardId, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let mut reading = self.begin_read(shard, range, max_bytes)?;
         loop {
@@ -395,13 +407,15 @@ impl Log {
         log.and_then(|log| log.location(index)).map_or(0, |location| location.size())
     }
 
-    /// Reports that the entries below `index` have been handed to apply. Until then they stay cached, up to 4 times
-    /// [`Options::cache_bytes`], because they will be read again. If this is never called, all entries count as released.
+    /// Reports that the entries below `index` have been handed to apply. Until then they stay cached, up to 4
+    /// times [`Options::cache_bytes`], because they will be read again. If this is never called, all entries
+    /// count as released.
     pub fn release(&self, shard: ShardId, index: u64) {
         self.shared.state().release(shard, index);
     }
 
-    /// Frees most of the cache if nothing was appended since the last call. The cache serves followers that lag behind a stream of writes.
+    /// Frees most of the cache if nothing was appended since the last call. The cache serves followers that
+    /// lag behind a stream of writes.
     pub fn shrink_idle_cache(&self) {
         self.shared.state().shrink_idle_cache();
     }
@@ -448,8 +462,9 @@ impl Log {
             && location.is_some_and(|it| it.end() > state.durable)
     }
 
-    /// Fsyncs everything written so far in the background, without blocking appends. Call it every second. Under
-    /// [`Durability::Always`] only the watermark needs it. Does nothing while the previous one is still running.
+    /// Fsyncs everything written so far in the background, without blocking appends. Call it every second.
+    /// Under [`Durability::Always`] only the watermark needs it. Does nothing while the previous one is still
+    /// running.
     pub fn sync_written(&self) {
         let shared = self.shared.clone();
         shared.write_commit_marks();
@@ -478,27 +493,28 @@ impl Log {
         self.request(|state| state.sync(done));
     }
 
-    /// Changes the durability mode. A switch to [`Durability::Always`] completes once all earlier requests are durable. A switch to
-    /// [`Durability::EverySecond`] completes once the `run` file records it for the next start (R8).
+    /// Changes the durability mode. A switch to [`Durability::Always`] completes once all earlier requests
+    /// are durable. A switch to [`Durability::EverySecond`] completes once the `run` file records it for the
+    /// next start (R8).
     pub fn set_durability(&self, durability: Durability, done: Completion) {
         self.request(|state| state.control(ControlOp::SetDurability(durability), done));
     }
 
-    /// Clears the loss suspicion, once the replicas have re-fetched whatever an earlier crash may have lost. The next start no longer
-    /// reports it.
+    /// Clears the loss suspicion, once the replicas have re-fetched whatever an earlier crash may have lost.
+    /// The next start no longer reports it.
     pub fn clear_suspicion(&self, done: Completion) {
         self.request(|state| state.control(ControlOp::ClearSuspicion, done));
     }
 
-    /// Discards everything after the intact prefix of a corrupt log and makes the log writable. The replicas must catch up from their peers
-    /// before they vote or acknowledge; [`Recovery::discarded`] is reported at every start until [`Log::clear_suspicion`]. Does nothing if the log is
-    /// not corrupt.
+    /// Discards everything after the intact prefix of a corrupt log and makes the log writable. The replicas
+    /// must catch up from their peers before they vote or acknowledge; [`Recovery::discarded`] is reported at
+    /// every start until [`Log::clear_suspicion`]. Does nothing if the log is not corrupt.
     pub fn discard_damaged(&self, done: Completion) {
         self.request(|state| state.control(ControlOp::Discard, done));
     }
 
-    /// Fsyncs everything and records a clean shutdown, so the next start treats any damage as corruption and not as a torn tail. All later
-    /// requests are rejected.
+    /// Fsyncs everything and records a clean shutdown, so the next start treats any damage as corruption and
+    /// not as a torn tail. All later requests are rejected.
     pub fn close_clean(&self, done: Completion) {
         self.request(|state| state.control(ControlOp::Close, done));
     }
@@ -589,8 +605,8 @@ impl Shared {
         self.state.lock().expect("nothing panics while holding the log's lock")
     }
 
-    /// Whether a file that is about to be reused was deleted or shortened. Using it would stop the log, and with it a node whose memory may
-    /// have the only copy of the data.
+    /// Whether a file that is about to be reused was deleted or shortened. Using it would stop the log, and
+    /// with it a node whose memory may have the only copy of the data.
     fn is_lost(&self, path: &Path, bytes: u64) -> bool {
         self.disk.len(path).is_ok_and(|len| len.is_none_or(|len| len < bytes))
     }

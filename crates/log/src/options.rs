@@ -5,8 +5,8 @@
 pub enum Durability {
     /// An append completes after its fsync.
     Always,
-    /// An append completes once it is written to the operating system. The owner calls [`LogScan::sync_written`](crate::Log::sync_written)
-    /// every second. Votes are always fsynced (R7).
+    /// An append completes once it is written to the operating system. The owner calls
+    /// [`LogScan::sync_written`](crate::Log::sync_written) every second. Votes are always fsynced (R7).
     EverySecond,
 }
 

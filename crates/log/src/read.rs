@@ -46,8 +46,8 @@ impl IncrementalRead {
         self.done < self.plan.on_disk.len()
     }
 
-    /// Reads one batch of small entries or one chunk of a large entry, blocking on the disk. Returns the entries once all are read, which
-    /// is immediately if all are cached.
+    /// Reads one batch of small entries or one chunk of a large entry, blocking on the disk. Returns the
+    /// entries once all are read, which is immediately if all are cached.
     pub(crate) fn step(&mut self, disk: &dyn Disk) -> io::Result<Option<Vec<Entry>>> {
         if self.plan.on_disk.is_empty() {
             return Ok(Some(std::mem::take(&mut self.plan.cached)));

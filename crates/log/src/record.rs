@@ -1,8 +1,8 @@
 //! The record format of the write-ahead log.
 //!
-//! A record is a header of [`HEADER_BYTES`] followed by a payload. The header checksum covers the segment's identity, the record's LSN, the
-//! previous record's header checksum and the payload checksum. A record is therefore valid only at its original position and after its
-//! original predecessor (R6).
+//! A record is a header of [`HEADER_BYTES`] followed by a payload. The header checksum covers the segment's
+//! identity, the record's LSN, the previous record's header checksum and the payload checksum. A record is
+//! therefore valid only at its original position and after its original predecessor (R6).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -120,7 +120,8 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// Decodes the header at `lsn` of the segment with checksum seed `seed`. Returns `None` if it is not valid at that position.
+    /// Decodes the header at `lsn` of the segment with checksum seed `seed`. Returns `None` if it is not
+    /// valid at that position.
     pub(crate) fn decode(bytes: &[u8], seed: u32, lsn: u64) -> Option<Header> {
         let bytes = bytes.get(..HEADER_BYTES)?;
         let mut rest = bytes;
@@ -159,8 +160,8 @@ pub(crate) struct GroupMark {
 }
 
 impl GroupMark {
-    /// An empty group that ends each write to a recycled segment, until the next write overwrites it. It proves that the following bytes
-    /// are stale.
+    /// An empty group that ends each write to a recycled segment, until the next write overwrites it. It
+    /// proves that the following bytes are stale.
     pub(crate) fn end_of_write(segment: u64, lsn: u64, durable: u64) -> GroupMark {
         GroupMark { segment, lsn, durable, end: lsn + GROUP_BYTES }
     }
@@ -188,7 +189,8 @@ impl GroupMark {
 /// The payload of a start record. It has the state that is needed once older segments are deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StartMark {
-    /// The number of the previous segment, or 0 for none. Any bytes in it beyond `lsn` are not part of the log.
+    /// The number of the previous segment, or 0 for none. Any bytes in it beyond `lsn` are not part of the
+    /// log.
     pub(crate) previous: u64,
     /// The LSN at which this segment starts. Everything before it was durable when this record was written.
     pub(crate) lsn: u64,

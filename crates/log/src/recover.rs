@@ -1,12 +1,12 @@
 //! Crash recovery: rebuilds the log from files that may be torn or corrupt (R6).
 //!
-//! The newest segment with a valid start record names its predecessor and where that one ends, and so on back to the oldest. This chain is
-//! the log; other files in the directory are not part of it. The chain is scanned from oldest to newest, and the log ends at the first
-//! record that fails verification.
+//! The newest segment with a valid start record names its predecessor and where that one ends, and so on back
+//! to the oldest. This chain is the log; other files in the directory are not part of it. The chain is
+//! scanned from oldest to newest, and the log ends at the first record that fails verification.
 //!
-//! That record is corruption if it is known to have been durable, and otherwise the torn tail of a crash. The evidence comes from group
-//! records before and after it, the start records of later segments, the clean-shutdown marker, and the watermark, which
-//! also reveals a tail that is missing altogether (R193).
+//! That record is corruption if it is known to have been durable, and otherwise the torn tail of a crash. The
+//! evidence comes from group records before and after it, the start records of later segments, the
+//! clean-shutdown marker, and the watermark, which also reveals a tail that is missing altogether (R193).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -105,14 +105,16 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
     let run = RunFile {
         number: past_runs.fold(watermark.run, u64::max) + 1,
         newest_segment: newest,
-        // Keep the last run's weaker mode until its tail is fsynced, because a crash can still lose that tail.
+        // Keep the last run's weaker mode until its tail is fsynced, because a crash can still lose that
+        // tail.
         durability: if last_durability == Durability::EverySecond && !fresh {
             last_durability
         } else {
             durability
         },
         suspicion,
-        // A corrupt log must remember its clean shutdown, or the next start would mistake the corruption for a torn tail.
+        // A corrupt log must remember its clean shutdown, or the next start would mistake the corruption for
+        // a torn tail.
         clean: last_run.as_ref().and_then(|run| run.clean).filter(|_| below_durable),
         boot_id,
         has_watermark: true,
@@ -161,8 +163,8 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
 }
 
 impl Recovered {
-    /// Rewrites and fsyncs the tail that may exist only in the page cache. After a failed fsync in the previous process, the kernel may
-    /// hold clean pages that never reached the disk (R7).
+    /// Rewrites and fsyncs the tail that may exist only in the page cache. After a failed fsync in the
+    /// previous process, the kernel may hold clean pages that never reached the disk (R7).
     pub(crate) fn rewrite_unsynced(&self, disk: &dyn Disk) -> io::Result<()> {
         let Some(segment) = self.segments.back() else { return Ok(()) };
         let mut at = self.durable.max(segment.start);
@@ -366,8 +368,8 @@ impl LogScan {
         Ok(scanned)
     }
 
-    /// Checks the shard ranges in a start record against the records before it. If the start record shows a shard as empty that was not,
-    /// its entries were discarded because of corruption.
+    /// Checks the shard ranges in a start record against the records before it. If the start record shows a
+    /// shard as empty that was not, its entries were discarded because of corruption.
     fn agrees_with(&mut self, start: &StartMark) -> bool {
         for (id, purged, last) in &start.shards {
             let shard = self.shards.entry(*id).or_default();
@@ -393,7 +395,8 @@ impl LogScan {
         }
     }
 
-    /// The newest segment known to be durable. One whose start record may be only in the page cache does not count.
+    /// The newest segment known to be durable. One whose start record may be only in the page cache does not
+    /// count.
     fn newest_durable(&self) -> u64 {
         let certain = |segment: &&Segment| segment.start < self.durable;
         self.segments.iter().rev().find(certain).map_or(0, |segment| segment.id.number)
@@ -405,7 +408,8 @@ impl LogScan {
         self.damage.get_or_insert(Damage { file, offset, reason: reason.to_owned(), below_durable: true });
     }
 
-    /// Classifies what follows the last valid record of the last segment: nothing, a torn tail, or corruption.
+    /// Classifies what follows the last valid record of the last segment: nothing, a torn tail, or
+    /// corruption.
     fn read_tail(
         &mut self,
         disk: &dyn Disk,
@@ -460,7 +464,8 @@ impl LogScan {
         Ok(())
     }
 
-    /// Reports corruption if entries that were never purged are in missing segments, and empties those shards.
+    /// Reports corruption if entries that were never purged are in missing segments, and empties those
+    /// shards.
     fn check_gaps(&mut self, dir: &Path) {
         let gaps = self.shards.iter_mut().filter_map(|(id, shard)| shard.clear_if_gap().map(|to| (*id, to)));
         let gaps: Vec<(ShardId, u64)> = gaps.collect();
@@ -484,7 +489,8 @@ impl LogScan {
         }
     }
 
-    /// Reports the end of the log as corruption. What looked like a torn tail keeps its position, for a repair in place.
+    /// Reports the end of the log as corruption. What looked like a torn tail keeps its position, for a
+    /// repair in place.
     fn tail_is_lost(&mut self, reason: &str) {
         self.damaged_at_end(reason);
         self.damage.iter_mut().for_each(|damage| damage.below_durable = true);
@@ -496,7 +502,8 @@ impl LogScan {
         self.last_group_damaged || self.segments.back().is_some_and(fills_file)
     }
 
-    /// Reports corruption if the log has lost its tail (R193). Returns true if that cannot be decided, for lack of a watermark.
+    /// Reports corruption if the log has lost its tail (R193). Returns true if that cannot be decided, for
+    /// lack of a watermark.
     fn check_tail(
         &mut self,
         dir: &Path,
@@ -543,7 +550,8 @@ impl LogScan {
         }
     }
 
-    /// The number of shards that must have a vote. Without a watermark, an entry of any term proves that there was one.
+    /// The number of shards that must have a vote. Without a watermark, an entry of any term proves that
+    /// there was one.
     fn least_votes(&self, watermark: &Watermark) -> u32 {
         if *watermark != Watermark::default() {
             return watermark.votes;

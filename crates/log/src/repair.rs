@@ -1,8 +1,8 @@
 //! In-place repair of a corrupt log, before it is opened.
 //!
-//! A damaged entry whose header is intact is replaced by another node's copy: an index and a term identify an entry in the whole cluster,
-//! and the header has the checksum of its payload. Headers and the log's own records exist on no other node. They are short, so their
-//! checksums can correct one wrong byte.
+//! A damaged entry whose header is intact is replaced by another node's copy: an index and a term identify an
+//! entry in the whole cluster, and the header has the checksum of its payload. Headers and the log's own
+//! records exist on no other node. They are short, so their checksums can correct one wrong byte.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,8 @@ use crate::scan::{Reader, read_full, read_start};
 use crate::segment::{DecodedHeader, HEADER_USED_BYTES, SEGMENT_HEADER_BYTES, SegmentId, number_of, path_of};
 use crate::watermark::{Watermark, boot_hash};
 
-/// Longer data is not corrected. Even at this length, the chance that worse damage is "corrected" wrongly is only 1 in 4,000.
+/// Longer data is not corrected. Even at this length, the chance that worse damage is "corrected" wrongly is
+/// only 1 in 4,000.
 const CORRECTABLE_BYTES_MAX: usize = 4096;
 /// The offset of the shard, the term and the index in a record header.
 const ENTRY_ID_AT: usize = 20;
@@ -67,8 +68,9 @@ impl Patch {
 
     /// Like [`Self::apply`], for the corruption that `recovery` has reported.
     ///
-    /// If only zeros follow the patch, the damage may have erased later records too. After a reboot the watermark is too old to tell, and
-    /// the patched log looks complete. So the loss suspicion is stored first.
+    /// If only zeros follow the patch, the damage may have erased later records too. After a reboot the
+    /// watermark is too old to tell, and the patched log looks complete. So the loss suspicion is stored
+    /// first.
     pub fn apply_after_recovery(self, disk: &dyn Disk, recovery: &Recovery) -> io::Result<()> {
         let end = self.offset + self.bytes.len() as u64;
         let dir = self.file.parent().expect("a segment is in a directory");
@@ -192,7 +194,8 @@ pub fn find_payload(
         let DecodedHeader::Valid(id, _) = SegmentId::decode_header(&bytes, number) else { continue };
         let Some((_, start)) = read_start(&mut reader, id)? else { continue };
         let records = bytes.slice(SEGMENT_HEADER_BYTES as usize..);
-        // A header is valid only at its own LSN, so a value that contains such bytes is not mistaken for an entry.
+        // A header is valid only at its own LSN, so a value that contains such bytes is not mistaken for an
+        // entry.
         let payload_at = |at: usize| {
             let header = Header::decode(&records[at..], id.seed(), start.lsn + at as u64)?;
             let payload = records[at + HEADER_BYTES..].get(..header.len as usize)?;

@@ -22,8 +22,8 @@ pub enum OpenError {
     },
     /// A newer release wrote this directory. Nothing was changed.
     #[error(
-        "{path} has log format {found}, this version reads {known}: start the version that wrote it, or a newer one, on this data \
-         directory. Nothing is damaged, and nothing has to be removed"
+        "{path} has log format {found}, this version reads {known}: start the version that wrote it, or a \
+         newer one, on this data directory. Nothing is damaged, and nothing has to be removed"
     )]
     Version {
         /// The file.
@@ -44,8 +44,8 @@ pub struct Damage {
     pub offset: u64,
     /// A description of the damage.
     pub reason: String,
-    /// True if these bytes were certainly durable, so acknowledged entries are lost (R6). Otherwise they are the torn tail of a crash and
-    /// have been truncated.
+    /// True if these bytes were certainly durable, so acknowledged entries are lost (R6). Otherwise they are
+    /// the torn tail of a crash and have been truncated.
     pub below_durable: bool,
 }
 
@@ -57,9 +57,9 @@ impl fmt::Display for Damage {
 
 /// The result of crash recovery, which a replica must check before it votes or acknowledges (R5, R6, R8).
 ///
-/// `last_group_damaged`, `torn_by_crash`, `unsynced_lost`, `vote_lost` and `discarded` are persistent. They are reported at every start
-/// until [`Log::clear_suspicion`](crate::Log::clear_suspicion) confirms that the replicas have caught up. Otherwise a second crash during catch-up would make a
-/// suspect log look intact.
+/// `last_group_damaged`, `torn_by_crash`, `unsynced_lost`, `vote_lost` and `discarded` are persistent. They
+/// are reported at every start until [`Log::clear_suspicion`](crate::Log::clear_suspicion) confirms that the
+/// replicas have caught up. Otherwise a second crash during catch-up would make a suspect log look intact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
     /// The directory had no log, and a new one was created.
@@ -74,15 +74,17 @@ pub struct Recovery {
     pub durability: Durability,
     /// The size of the torn tail that was truncated.
     pub torn_tail_bytes: u64,
-    /// The first damage, if any. With `below_durable`, the log is readable up to that point and read-only until
-    /// [`Log::discard_damaged`](crate::Log::discard_damaged).
+    /// The first damage, if any. With `below_durable`, the log is readable up to that point and read-only
+    /// until [`Log::discard_damaged`](crate::Log::discard_damaged).
     pub damage: Option<Damage>,
     /// The last group commit is incomplete or damaged, and it is unknown whether it was acknowledged (R6).
     pub last_group_damaged: bool,
-    /// The tail may lack acknowledged entries: the watermark is lost, or the last group is damaged and there is no exact watermark, as after
-    /// an operating system crash. After a mere process kill the watermark decides between a harmless torn tail and corruption (R193).
+    /// The tail may lack acknowledged entries: the watermark is lost, or the last group is damaged and there
+    /// is no exact watermark, as after an operating system crash. After a mere process kill the watermark
+    /// decides between a harmless torn tail and corruption (R193).
     pub torn_by_crash: bool,
-    /// The operating system crashed under [`Durability::EverySecond`], so acknowledged entries may be lost (R8).
+    /// The operating system crashed under [`Durability::EverySecond`], so acknowledged entries may be lost
+    /// (R8).
     pub unsynced_lost: bool,
     /// A saved vote is unreadable, so a replica that has no vote may still have voted (R6).
     pub vote_lost: bool,
@@ -90,7 +92,8 @@ pub struct Recovery {
     pub discarded: bool,
     /// The range of each shard's log.
     pub shards: Vec<(ShardId, ShardState)>,
-    /// For each shard, the last index that later records prove durable. A shard is omitted if none of its live entries is.
+    /// For each shard, the last index that later records prove durable. A shard is omitted if none of its
+    /// live entries is.
     pub durable: Vec<(ShardId, u64)>,
 }
 
@@ -100,7 +103,8 @@ impl Recovery {
         self.damage.as_ref().filter(|damage| damage.below_durable)
     }
 
-    /// Whether the log certainly still has everything it ever acknowledged. If not, its replicas must catch up before they vote.
+    /// Whether the log certainly still has everything it ever acknowledged. If not, its replicas must catch
+    /// up before they vote.
     pub fn is_intact(&self) -> bool {
         !(self.last_group_damaged
             || self.unsynced_lost

@@ -1,9 +1,10 @@
-//! An upper bound of the disk space that appends take. The log stops if it cannot allocate a segment (R7), so a node with little free
-//! space asks before it accepts entries.
+//! An upper bound of the disk space that appends take. The log stops if it cannot allocate a segment (R7), so
+//! a node with little free space asks before it accepts entries.
 
 use crate::segment::SEGMENT_HEADER_BYTES;
 
-/// Room for the records that nobody announces: the start of a segment, truncations, purges, and the entries of a new leader.
+/// Room for the records that nobody announces: the start of a segment, truncations, purges, and the entries
+/// of a new leader.
 const OTHER_RECORDS_BYTES: u64 = 256 << 10;
 
 /// Entries that are about to be appended.
@@ -69,7 +70,8 @@ impl LogRoom {
         } else if bytes <= capacity {
             2
         } else {
-            // An entry that does not fit leaves the rest of a segment unused, so a segment may be only half full.
+            // An entry that does not fit leaves the rest of a segment unused, so a segment may be only half
+            // full.
             2 + 2 * bytes / capacity.saturating_sub(slack).max(1)
         };
         let mut needed = segments * size;

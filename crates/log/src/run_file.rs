@@ -13,7 +13,8 @@ const NAME: &str = "run";
 const MAGIC: [u8; 8] = *b"QUORRUN\n";
 const FIXED_BYTES: usize = 8 + 4 + 4 + 8 + 8 + 1 + 1 + 2 + 24 + 2;
 const BOOT_ID_BYTES_MAX: usize = 1024;
-/// A flag beside the bits of [`Suspicion`]. Releases without a watermark ignore it, and clear it when they start.
+/// A flag beside the bits of [`Suspicion`]. Releases without a watermark ignore it, and clear it when they
+/// start.
 const HAS_WATERMARK: u8 = 1 << 7;
 
 /// The maximum size of the file.
@@ -35,7 +36,8 @@ pub(crate) struct Suspicion {
     pub(crate) unsynced_lost: bool,
     pub(crate) vote_lost: bool,
     pub(crate) discarded: bool,
-    /// No watermark proves that the tail is complete. See [`Recovery::torn_by_crash`](crate::Recovery::torn_by_crash).
+    /// No watermark proves that the tail is complete. See
+    /// [`Recovery::torn_by_crash`](crate::Recovery::torn_by_crash).
     pub(crate) torn_by_crash: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Finds the entries of a shard in a log that may be damaged anywhere, so that a rewind can save them (R196).
 //!
-//! A record's checksum is valid only at its own position in its own segment. So the search can continue behind damage, without the chain
-//! of checksums that recovery follows.
+//! A record's checksum is valid only at its own position in its own segment. So the search can continue
+//! behind damage, without the chain of checksums that recovery follows.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -45,8 +45,8 @@ impl SalvagedEntry {
     }
 }
 
-/// The entries of a shard in the segments in `dir`, by index and possibly with gaps. Purged entries are included while their segment
-/// exists, and truncated ones are not. Blocks.
+/// The entries of a shard in the segments in `dir`, by index and possibly with gaps. Purged entries are
+/// included while their segment exists, and truncated ones are not. Blocks.
 pub fn salvage(disk: &dyn Disk, dir: &Path, shard: ShardId) -> io::Result<Vec<SalvagedEntry>> {
     Ok(salvage_all(disk, dir)?.remove(&shard).unwrap_or_default())
 }
@@ -98,7 +98,8 @@ fn header_at(bytes: &[u8], seed: u32, lsn: u64) -> Option<Header> {
     matches!(bytes.get(TAG_AT..TAG_AT + 4)?, [1..=6, _, 0, 0]).then(|| Header::decode(bytes, seed, lsn))?
 }
 
-/// The checksum seed of a segment, and what must be added to an offset to get its LSN. Any intact group record has both.
+/// The checksum seed of a segment, and what must be added to an offset to get its LSN. Any intact group
+/// record has both.
 fn addressing(bytes: &[u8], number: u64) -> Option<(u32, u64)> {
     let runs = match SegmentId::decode_header(bytes, number) {
         DecodedHeader::Valid(id, _) => id.run..=id.run,

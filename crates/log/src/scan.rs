@@ -85,7 +85,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The position of the last nonzero byte. Most of a preallocated segment is zero, so this skips whole blocks first.
+/// The position of the last nonzero byte. Most of a preallocated segment is zero, so this skips whole blocks
+/// first.
 fn last_nonzero(bytes: &[u8]) -> Option<usize> {
     static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
     let (number, block) =
@@ -170,7 +171,8 @@ impl Stop {
     }
 }
 
-/// Scans a segment. Calls `apply` for each valid record except start and group records; `apply` may reject it.
+/// Scans a segment. Calls `apply` for each valid record except start and group records; `apply` may reject
+/// it.
 pub(crate) fn scan(
     reader: &mut Reader<'_>,
     extent: &Extent,
@@ -257,7 +259,8 @@ fn read_group(reader: &mut Reader<'_>, extent: &Extent, lsn: u64) -> io::Result<
 /// The result of searching the bytes after the last valid record.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct TailSearch {
-    /// The bytes up to the last nonzero one or, in a recycled file, up to the last group record of this segment.
+    /// The bytes up to the last nonzero one or, in a recycled file, up to the last group record of this
+    /// segment.
     pub(crate) content_bytes: u64,
     /// The highest LSN that an intact group record there reports as durable.
     pub(crate) durable: u64,
@@ -265,8 +268,9 @@ pub(crate) struct TailSearch {
     pub(crate) start: u64,
 }
 
-/// Searches for group records after the last valid record. A later group can prove that the damaged bytes were durable (R6). The search
-/// relies only on a group record's own checksum, which is valid only at its original position in its original segment.
+/// Searches for group records after the last valid record. A later group can prove that the damaged bytes
+/// were durable (R6). The search relies only on a group record's own checksum, which is valid only at its
+/// original position in its original segment.
 pub(crate) fn search_tail(
     reader: &mut Reader<'_>,
     id: SegmentId,

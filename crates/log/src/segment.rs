@@ -1,12 +1,13 @@
 //! Segments: the files of the write-ahead log.
 //!
-//! A segment is a one-page header followed by records. The header and the directory entry are fsynced before the first record is written.
-//! LSNs count record bytes across all segments. Segments are append-only: a torn tail is cut off by the next segment's start record, which
-//! states where this one ends.
+//! A segment is a one-page header followed by records. The header and the directory entry are fsynced before
+//! the first record is written. LSNs count record bytes across all segments. Segments are append-only: a torn
+//! tail is cut off by the next segment's start record, which states where this one ends.
 //!
-//! A segment whose entries are all purged becomes a spare and is later recycled, because an fsync of previously written blocks takes two
-//! thirds as long as one of preallocated blocks. A recycled file still has stale records after the new ones. Its header therefore has a
-//! flag, and each write ends with a [mark](crate::record::GroupMark::end_of_write) that the next write overwrites.
+//! A segment whose entries are all purged becomes a spare and is later recycled, because an fsync of
+//! previously written blocks takes two thirds as long as one of preallocated blocks. A recycled file still
+//! has stale records after the new ones. Its header therefore has a flag, and each write ends with a
+//! [mark](crate::record::GroupMark::end_of_write) that the next write overwrites.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,7 +25,8 @@ const HEADER_FIELDS_BYTES: usize = 32;
 pub(crate) const HEADER_USED_BYTES: usize = HEADER_FIELDS_BYTES + 4;
 const SUFFIX: &str = ".log";
 
-/// The file name prefix of spares, followed by a number. Releases that do not recycle segments ignore these files.
+/// The file name prefix of spares, followed by a number. Releases that do not recycle segments ignore these
+/// files.
 const SPARE: &str = "spare-";
 
 /// The identity of a segment, which distinguishes its records from those of all past and future segments.
@@ -124,7 +126,8 @@ pub(crate) struct Segment {
     pub(crate) first: u64,
     /// How many entries in it are live.
     pub(crate) live: u64,
-    /// The end of the log when `live` last decreased. Once this LSN is durable, so is the record that removed those entries.
+    /// The end of the log when `live` last decreased. Once this LSN is durable, so is the record that removed
+    /// those entries.
     pub(crate) dead_at: u64,
     /// The file size, as far as it is known.
     pub(crate) file_bytes: u64,

@@ -30,7 +30,8 @@ impl Location {
 #[derive(Debug, Default)]
 pub(crate) struct Shard {
     purged: Option<IndexTerm>,
-    /// Used only during recovery: the last entry in segments that no longer exist. Unless a later purge record covers it, entries are lost.
+    /// Used only during recovery: the last entry in segments that no longer exist. Unless a later purge
+    /// record covers it, entries are lost.
     missing: Option<IndexTerm>,
     /// The Raft index of the first element of `places`.
     first: u64,
@@ -121,7 +122,8 @@ impl Shard {
         self.committed.and_then(|index| Some((index, self.term_of(index)?)))
     }
 
-    /// Whether `index` may be appended next. It must follow the last entry, but a log that never had one can start anywhere.
+    /// Whether `index` may be appended next. It must follow the last entry, but a log that never had one can
+    /// start anywhere.
     pub(crate) fn may_append(&self, index: u64) -> bool {
         self.last().is_none_or(|(last, _)| last.checked_add(1) == Some(index))
     }
@@ -187,14 +189,15 @@ impl Shard {
         if let Some((missing, _)) = self.missing
             && missing >= from
         {
-            // The term of the new last entry was in a deleted segment, so use 0. If that entry is still missing at the end of recovery, it
-            // is reported as corruption anyway.
+            // The term of the new last entry was in a deleted segment, so use 0. If that entry is still
+            // missing at the end of recovery, it is reported as corruption anyway.
             let below = from.checked_sub(1).filter(|b| self.purged.is_none_or(|(purged, _)| *b > purged));
             self.missing = below.map(|index| (index, 0));
         }
     }
 
-    /// Removes the entries up to `upto`. If that is past the last entry, the log becomes empty and continues after `upto`.
+    /// Removes the entries up to `upto`. If that is past the last entry, the log becomes empty and continues
+    /// after `upto`.
     pub(crate) fn purge(&mut self, upto: IndexTerm, mut on_removed: impl FnMut(Location, Option<Entry>)) {
         if self.purged.is_some_and(|(purged, _)| purged >= upto.0) {
             return;
@@ -221,8 +224,8 @@ impl Shard {
         self.first = last.0.saturating_add(1);
     }
 
-    /// Called after recovery. If entries are missing between `purged` and the first live entry, empties the shard, because an intact prefix
-    /// has no gap, and returns the last missing index.
+    /// Called after recovery. If entries are missing between `purged` and the first live entry, empties the
+    /// shard, because an intact prefix has no gap, and returns the last missing index.
     pub(crate) fn clear_if_gap(&mut self) -> Option<u64> {
         let (missing, _) = self.missing.take()?;
         self.truncate(0, |_, _| ());

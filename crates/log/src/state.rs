@@ -1,4 +1,5 @@
-//! The in-memory state of the write-ahead log, including the queue of groups to write. Everything here runs under one lock and does no I/O.
+//! The in-memory state of the write-ahead log, including the queue of groups to write. Everything here runs
+//! under one lock and does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -39,7 +40,8 @@ const IDLE_CACHE_BYTES: u64 = 256 << 10;
 /// The most spare files kept for recycling. One snapshot can free several segments.
 pub(crate) const SPARES_MAX: usize = 4;
 
-/// The in-memory state of the log. It runs ahead of the disk: it includes records that are queued but not yet written.
+/// The in-memory state of the log. It runs ahead of the disk: it includes records that are queued but not yet
+/// written.
 pub(crate) struct LogState {
     pub dir: PathBuf,
     pub watermark_path: Arc<Path>,
@@ -74,8 +76,8 @@ pub(crate) struct LogState {
     pub(crate) damage: Option<Damage>,
     pub(crate) failed: Option<(io::ErrorKind, String)>,
     pub(crate) closed: bool,
-    /// Segment files that are not part of the log. In a corrupt log they are the evidence of the corruption, and are kept until the corrupt
-    /// part is discarded.
+    /// Segment files that are not part of the log. In a corrupt log they are the evidence of the corruption,
+    /// and are kept until the corrupt part is discarded.
     pub(crate) orphans: Vec<PathBuf>,
     pub(crate) keeps_orphans: bool,
     pub(crate) removing: bool,
@@ -409,7 +411,8 @@ impl LogState {
         self.end > segment.first && segment.offset(self.end) + bytes > self.options.segment_bytes
     }
 
-    /// Queues the switch to a new segment. Its start record stores the range of each shard's log, so that older segments can be deleted.
+    /// Queues the switch to a new segment. Its start record stores the range of each shard's log, so that
+    /// older segments can be deleted.
     pub(crate) fn roll(&mut self) {
         let id = SegmentId { number: self.next_number, run: self.run.number };
         self.next_number += 1;
@@ -458,7 +461,8 @@ impl LogState {
         self.writer.take().map(|writer| NextGroup { writer, group, context })
     }
 
-    /// Returns the next segment to preallocate, if one is due, and the spare file to recycle for it. Appends continue meanwhile.
+    /// Returns the next segment to preallocate, if one is due, and the spare file to recycle for it. Appends
+    /// continue meanwhile.
     pub(crate) fn begin_prepare(&mut self) -> Option<(SegmentId, Option<PathBuf>)> {
         if self.preparing || self.failed.is_some() || !self.wants_prepared_segment() {
             return None;
@@ -599,7 +603,8 @@ impl LogState {
             BackgroundSync { upto: watermark.written, syncs_segment: watermark.written > self.durable };
         let mut ops = Vec::new();
         if sync.syncs_segment {
-            // The queue uses its own file descriptor, because the kernel reports a writeback error once per descriptor.
+            // The queue uses its own file descriptor, because the kernel reports a writeback error once per
+            // descriptor.
             ops.extend([Op::Sync { path: path.clone() }, Op::Close { path: path.clone() }]);
         }
         ops.extend(watermark.checkpoint_ops(&self.dir));
@@ -642,8 +647,8 @@ impl LogState {
         self.ready.push_back((vec![done], outcome));
     }
 
-    /// Takes the files to remove: the oldest segments without live entries, once the records that made them obsolete and the next segment's
-    /// start record are durable. Some are kept as spares.
+    /// Takes the files to remove: the oldest segments without live entries, once the records that made them
+    /// obsolete and the next segment's start record are durable. Some are kept as spares.
     pub(crate) fn take_removals(&mut self) -> Removals {
         let mut removals = Removals::default();
         if self.removing || self.failed.is_some() || self.keeps_orphans {
@@ -720,7 +725,8 @@ impl LogState {
                     } else {
                         bytes > limit.saturating_mul(UNRELEASED_FACTOR)
                     };
-                    // Small entries stay cached for followers that lag slightly. A large one would fill the cache by itself.
+                    // Small entries stay cached for followers that lag slightly. A large one would fill the
+                    // cache by itself.
                     let behind_large = released && self.large.front().is_some_and(|(_, large)| *large >= lsn);
                     if location.end() > self.written || !(wanted || behind_large) {
                         return;

@@ -1,7 +1,8 @@
 //! The `votes` file: the latest Raft vote of each shard, in two copies.
 //!
-//! Each shard has a slot of two pages, one per copy. A save writes and fsyncs copy A, then writes and fsyncs copy B, and only then
-//! completes. One copy is therefore always intact, and a completed vote is in both, so a single damaged page cannot lose it.
+//! Each shard has a slot of two pages, one per copy. A save writes and fsyncs copy A, then writes and fsyncs
+//! copy B, and only then completes. One copy is therefore always intact, and a completed vote is in both, so
+//! a single damaged page cannot lose it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -110,7 +111,8 @@ impl Votes {
         self.saved.contains_key(&shard) || self.saved.len() < SHARDS_MAX
     }
 
-    /// The operations that zero unused slots, whose contents would otherwise be reported as a lost vote again.
+    /// The operations that zero unused slots, whose contents would otherwise be reported as a lost vote
+    /// again.
     pub(crate) fn clear_free_slots(&self, dir: &Path) -> Vec<Op> {
         let zeros = Bytes::from(vec![0; PAGE_BYTES]);
         save_ops(dir, &self.free.iter().map(|slot| (*slot, zeros.clone())).collect())
@@ -155,7 +157,8 @@ pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<RecoveredVotes> {
         let (vote_a, vote_b) = (decode(&a), decode(&b));
         let (sequence_a, sequence_b) = (sequence(&vote_a), sequence(&vote_b));
         let Some((shard, sequence, vote)) = (if sequence_a > sequence_b { vote_a } else { vote_b }) else {
-            // A vote completes when copy B is durable, so an all-zero copy B means that no vote ever completed.
+            // A vote completes when copy B is durable, so an all-zero copy B means that no vote ever
+            // completed.
             found.lost |= b.iter().any(|byte| *byte != 0);
             found.votes.free.push(slot);
             continue;

@@ -1,11 +1,12 @@
-//! The `watermark` file: a second record of how far the log reaches, so that a missing tail is not mistaken for one that was never written
-//! (R193).
+//! The `watermark` file: a second record of how far the log reaches, so that a missing tail is not mistaken
+//! for one that was never written (R193).
 //!
-//! Each group commit overwrites the record after its own write and fsync, and before it completes. That write is not fsynced. After a crash
-//! of the process the record is exact, because the page cache survives. After a crash of the operating system it may be out of date, but
-//! it never claims too much.
+//! Each group commit overwrites the record after its own write and fsync, and before it completes. That write
+//! is not fsynced. After a crash of the process the record is exact, because the page cache survives. After a
+//! crash of the operating system it may be out of date, but it never claims too much.
 //!
-//! A group commit writes two adjacent copies at once. The background fsync writes a third, the *checkpoint*, into the next sector.
+//! A group commit writes two adjacent copies at once. The background fsync writes a third, the *checkpoint*,
+//! into the next sector.
 
 use std::io;
 use std::path::Path;
@@ -54,7 +55,8 @@ impl Watermark {
         dir.join(NAME).into()
     }
 
-    /// Reads the file during the boot `boot`. Returns `None` if it is missing, or more damaged than a crash can explain.
+    /// Reads the file during the boot `boot`. Returns `None` if it is missing, or more damaged than a crash
+    /// can explain.
     pub(crate) fn read(disk: &dyn Disk, dir: &Path, boot: u32) -> io::Result<Option<Watermark>> {
         let path = Self::path(dir);
         if disk.len(&path)?.is_none() {

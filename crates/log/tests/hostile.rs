@@ -1,4 +1,5 @@
-//! Recovery of randomly corrupted log directories must not panic or return an entry that was never appended (R6).
+//! Recovery of randomly corrupted log directories must not panic or return an entry that was never appended
+//! (R6).
 
 #![allow(unreachable_pub, reason = "the disk is shared by test files")]
 

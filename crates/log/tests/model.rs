@@ -1,5 +1,5 @@
-//! Model-based test of the write-ahead log, over random histories of requests, crashes, I/O errors and bit flips. Each seed is one history.
-//! A failure prints its seed, and `QUORATE_LOG_SEED=n` runs only that one.
+//! Model-based test of the write-ahead log, over random histories of requests, crashes, I/O errors and bit
+//! flips. Each seed is one history. A failure prints its seed, and `QUORATE_LOG_SEED=n` runs only that one.
 
 #![allow(unreachable_pub, reason = "the disk is shared by test files")]
 
@@ -371,7 +371,8 @@ impl World {
         }
         assert!(
             matches.iter().any(|count| *count >= least),
-            "{least} of {} actions completed, but the recovered state matches prefixes {matches:?}: {recovery:?}",
+            "{least} of {} actions completed, but the recovered state matches prefixes {matches:?}: \
+             {recovery:?}",
             self.acts.len()
         );
     }

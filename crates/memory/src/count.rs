@@ -7,7 +7,8 @@ use crate::footprint::{Footprint, Reference, Visitor};
 pub struct Count {
     /// In the allocator's block sizes.
     pub bytes: usize,
-    /// The number of visited elements and allocations. A count whose work exceeds its limit may be incomplete.
+    /// The number of visited elements and allocations. A count whose work exceeds its limit may be
+    /// incomplete.
     pub work: usize,
 }
 
@@ -81,8 +82,8 @@ pub fn size(value: &impl Footprint, work_max: usize) -> Count {
     Visitor::of([value]).descend(work_max, |_| true)
 }
 
-/// Like [`size`], without the subtrees that other values share. Single elements always count, because a value may have several references
-/// to one. Also returns whether there is a shared subtree.
+/// Like [`size`], without the subtrees that other values share. Single elements always count, because a value
+/// may have several references to one. Also returns whether there is a shared subtree.
 pub fn unshared_size(value: &impl Footprint, work_max: usize) -> (Count, bool) {
     let mut has_shared = false;
     let size = Visitor::of([value]).descend(work_max, |reference| {
@@ -93,7 +94,8 @@ pub fn unshared_size(value: &impl Footprint, work_max: usize) -> (Count, bool) {
     (size, has_shared)
 }
 
-/// Compares old versions of a value with the new one. Shared subtrees are skipped, so the work follows the size of the change.
+/// Compares old versions of a value with the new one. Shared subtrees are skipped, so the work follows the
+/// size of the change.
 pub fn difference<T: Footprint>(olds: &[&T], new: Option<&T>, work_max: usize) -> Difference {
     let (mut old, mut new) = (Visitor::of(olds.iter().copied()), Visitor::of(new));
     while old.work + new.work <= work_max

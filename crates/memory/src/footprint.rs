@@ -32,7 +32,8 @@ macro_rules! relocate_all {
     };
 }
 
-/// Implements [`Footprint`] for a struct. The fields after the semicolon have no heap memory. A field that is not listed does not compile.
+/// Implements [`Footprint`] for a struct. The fields after the semicolon have no heap memory. A field that is
+/// not listed does not compile.
 #[macro_export]
 macro_rules! footprint {
     ($type:ty: $($field:ident),+ $(; $($plain:ident),+)?) => {
@@ -93,7 +94,8 @@ impl Handle {
     }
 }
 
-/// Whether the references of a part are the ones that count. An allocation may have several references within one value.
+/// Whether the references of a part are the ones that count. An allocation may have several references within
+/// one value.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     #[default]

@@ -1,6 +1,7 @@
 //! Counts and frees the memory of copy-on-write data structures (R202).
 //!
-//! The results depend on the memory layout, so they are local to a node. No result of apply may depend on them.
+//! The results depend on the memory layout, so they are local to a node. No result of apply may depend on
+//! them.
 //!
 //! | module | contents |
 //! |---|---|

@@ -10,10 +10,12 @@ const MOVED_BYTES_MAX: usize = 64 << 10;
 /// Copying this many bytes counts as much as visiting one element.
 const BYTES_PER_WORK: usize = 256;
 
-/// Whether the allocation that contains this address is in a page that is mostly empty. The address is that of live heap memory.
+/// Whether the allocation that contains this address is in a page that is mostly empty. The address is that
+/// of live heap memory.
 pub type IsSparse = fn(*const u8) -> bool;
 
-/// One pass over some data, in slices. The data may change between them, so a pass may miss a part or repeat it.
+/// One pass over some data, in slices. The data may change between them, so a pass may miss a part or repeat
+/// it.
 #[derive(Debug)]
 pub struct Mover {
     is_sparse: IsSparse,
@@ -35,7 +37,8 @@ impl Mover {
         Self { is_sparse, work_left: 0, resume_at: Vec::new(), stopped_at: Vec::new(), moved: 0, kept: 0 }
     }
 
-    /// Runs `visit` for about `work` elements, from where the last slice has stopped. Returns whether more remain.
+    /// Runs `visit` for about `work` elements, from where the last slice has stopped. Returns whether more
+    /// remain.
     pub fn slice(&mut self, work: usize, visit: impl FnOnce(&mut Self)) -> bool {
         self.work_left = work;
         self.resume_at = std::mem::take(&mut self.stopped_at);
@@ -43,7 +46,8 @@ impl Mover {
         !self.stopped_at.is_empty()
     }
 
-    /// Visits `count` parts by their index. A value with several parts must use this, so that a slice can stop between them.
+    /// Visits `count` parts by their index. A value with several parts must use this, so that a slice can
+    /// stop between them.
     pub fn parts(&mut self, count: usize, mut visit: impl FnMut(usize, &mut Self)) {
         let first = self.resume_at.pop().unwrap_or(0);
         for at in first..count {
@@ -140,7 +144,8 @@ fn replace_with<T>(place: &mut T, replace: impl FnOnce(T) -> T) {
     }
 
     let on_panic = Abort;
-    // SAFETY: `place` is valid and exclusive. It gets a new value before anything can read or drop it, because the function cannot unwind.
+    // SAFETY: `place` is valid and exclusive. It gets a new value before anything can read or drop it,
+    // because the function cannot unwind.
     unsafe { std::ptr::write(place, replace(std::ptr::read(place))) };
     std::mem::forget(on_panic);
 }

@@ -26,7 +26,8 @@ impl Reclaimer {
         self.0.append(&mut other.0);
     }
 
-    /// Frees allocations until the work reaches `work_max`. A subtree that another value shares takes one step.
+    /// Frees allocations until the work reaches `work_max`. A subtree that another value shares takes one
+    /// step.
     pub fn free(&mut self, work_max: usize) -> Count {
         let mut freed = Count::default();
         while freed.work < work_max

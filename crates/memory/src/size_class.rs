@@ -1,6 +1,7 @@
 //! The size classes of mimalloc, the server's allocator.
 //!
-//! `maxmemory` subtracts caches and old values from the allocator's total. All must round alike, or the difference would count as data.
+//! `maxmemory` subtracts caches and old values from the allocator's total. All must round alike, or the
+//! difference would count as data.
 
 /// Large blocks are a multiple of this page size.
 const PAGE_BYTES: usize = 4 << 10;

@@ -13,7 +13,8 @@ pub enum Balance {
     RoundRobin,
     /// The node with the fewest outstanding requests from this proxy.
     LeastOutstanding,
-    /// By the slot of the key. A new node takes its share from all others, and no other slot changes its node.
+    /// By the slot of the key. A new node takes its share from all others, and no other slot changes its
+    /// node.
     ConsistentHash,
 }
 

@@ -88,7 +88,8 @@ impl Client {
             && !is_injected(Bug::ForwardingWithoutBackPressure)
     }
 
-    /// Whether no more input is read ahead. Replies are then accepted up to their share of the budget, or both sides would wait.
+    /// Whether no more input is read ahead. Replies are then accepted up to their share of the budget, or
+    /// both sides would wait.
     pub(crate) fn is_input_full(&self) -> bool {
         let buffered = self.decoder.buffered_bytes();
         buffered >= QUERY_BYTES_MAX / 2
@@ -96,7 +97,8 @@ impl Client {
                 && self.budget.used_by(MemoryUse::Queries) >= self.budget.limit() / INPUT_AHEAD_SHARE
     }
 
-    /// Makes progress on writing or reading. While commands are in flight, read-ahead is limited. Cancel safe.
+    /// Makes progress on writing or reading. While commands are in flight, read-ahead is limited. Cancel
+    /// safe.
     pub(crate) async fn drive_io(&mut self, is_idle: bool) -> io::Result<()> {
         let buffered = self.decoder.buffered_bytes();
         let ahead = if is_idle { 0 } else { buffered };

@@ -1,8 +1,8 @@
 //! A stateless proxy that gives a cluster one address.
 //!
-//! Each client has a *primary session* at one node, which checks its ACL permissions and executes its commands. If that node fails, the
-//! proxy opens a new primary session elsewhere and replays the session state. The reads of READONLY connections are balanced across the
-//! nodes that are ready and not lagging.
+//! Each client has a *primary session* at one node, which checks its ACL permissions and executes its
+//! commands. If that node fails, the proxy opens a new primary session elsewhere and replays the session
+//! state. The reads of READONLY connections are balanced across the nodes that are ready and not lagging.
 //!
 //! | module | contents |
 //! |---|---|
@@ -44,7 +44,8 @@ pub struct Options {
     pub cluster: Vec<String>,
     /// Opens connections to nodes.
     pub dial: Dial,
-    /// The AUTH arguments for the proxy's own queries; empty for no authentication. Clients authenticate themselves.
+    /// The AUTH arguments for the proxy's own queries; empty for no authentication. Clients authenticate
+    /// themselves.
     pub login: Vec<String>,
     /// The load-balancing policy for reads.
     pub balance: Balance,

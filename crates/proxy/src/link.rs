@@ -41,19 +41,21 @@ impl Peer {
     /// The proxy itself.
     pub(crate) const PROXY: Self = Self { is_local: true, has_certificate: false };
 
-    /// Refuses a client on another host that would pass the node's certificate check only with the proxy's certificate. `required` is the
-    /// fifth element of the reply to QUORATE VIA, which older nodes omit.
+    /// Refuses a client on another host that would pass the node's certificate check only with the proxy's
+    /// certificate. `required` is the fifth element of the reply to QUORATE VIA, which older nodes omit.
     fn check_certificate(self, required: Option<&Value>) -> io::Result<()> {
         if required.and_then(Value::as_int) == Some(1) && !self.is_local && !self.has_certificate {
             return Err(refused(
-                "DENIED the cluster requires a client certificate: connect to the tls-port of this proxy and present one",
+                "DENIED the cluster requires a client certificate: connect to the tls-port of this proxy and \
+                 present one",
             ));
         }
         Ok(())
     }
 }
 
-/// A full-duplex stream with an output buffer, which is written while the stream is polled. Neither end has to read first.
+/// A full-duplex stream with an output buffer, which is written while the stream is polled. Neither end has
+/// to read first.
 pub(crate) struct BufferedStream {
     reader: ReadHalf<Stream>,
     writer: WriteHalf<Stream>,
@@ -192,7 +194,8 @@ impl Link {
         }
     }
 
-    /// As [`Self::drive_io`], but only writes unless `reads` is set. The replies then wait at the node, which limits them.
+    /// As [`Self::drive_io`], but only writes unless `reads` is set. The replies then wait at the node, which
+    /// limits them.
     pub(crate) async fn drive_io_if(&mut self, reads: bool) -> io::Result<()> {
         if reads { self.drive_io().await } else { self.wire.drive_io(None).await }
     }

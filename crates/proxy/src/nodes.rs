@@ -105,7 +105,8 @@ impl Nodes {
         known.nodes.values().all(|node| !node.is_ready).then(|| why.to_owned())
     }
 
-    /// Records a node's position. Returns whether it lacks an entry that some node had more than `lag_max` earlier.
+    /// Records a node's position. Returns whether it lacks an entry that some node had more than `lag_max`
+    /// earlier.
     pub(crate) fn lags(&self, position: Position, asked: Instant, lag_max: Duration) -> bool {
         let positions = &mut self.topology().positions;
         while positions.pop_front_if(|(at, _)| at.elapsed() > lag_max + Duration::from_secs(1)).is_some() {}
@@ -114,7 +115,8 @@ impl Nodes {
         lags
     }
 
-    /// Whether a node should be abandoned: it is not ready, it has been silent for `silence`, and another node is ready.
+    /// Whether a node should be abandoned: it is not ready, it has been silent for `silence`, and another
+    /// node is ready.
     pub(crate) fn is_unavailable(&self, id: u64, silence: Duration) -> bool {
         let nodes = &self.topology().nodes;
         nodes
@@ -123,7 +125,8 @@ impl Nodes {
             && nodes.values().any(|node| node.is_ready)
     }
 
-    /// The candidates for a primary session, best first. With a single log the leader is preferred, which saves a hop.
+    /// The candidates for a primary session, best first. With a single log the leader is preferred, which
+    /// saves a hop.
     pub(crate) fn primary_candidates(&self, zone: &str) -> Vec<u64> {
         let known = self.topology();
         let mut nodes: Vec<_> = known.nodes.values().collect();

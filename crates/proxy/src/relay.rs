@@ -1,6 +1,7 @@
 //! Forwards a client's commands to the nodes.
 //!
-//! Only one batch is in flight at a time, so commands take effect in order even when they go to different nodes.
+//! Only one batch is in flight at a time, so commands take effect in order even when they go to different
+//! nodes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,7 +26,8 @@ const TRIES: usize = 3;
 /// How long a client has to read the remaining replies when its connection is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-const UNKNOWN: &str = "UNKNOWN the command may have been applied: the proxy has lost its node before the reply. Read before you write it again";
+const UNKNOWN: &str = "UNKNOWN the command may have been applied: the proxy has lost its node before the \
+     reply. Read before you write it again";
 const NOT_APPLIED: &str =
     "CLUSTERDOWN NOQUORUM the command was not applied: the proxy has no node for it. It is safe to retry";
 
@@ -45,7 +47,8 @@ impl From<io::Error> for Disconnect {
 struct PrimarySession {
     proxy: Arc<Proxy>,
     link: Link,
-    /// When the last keepalive was sent. Keepalives stop the node's `timeout` from closing the session while the client reads elsewhere.
+    /// When the last keepalive was sent. Keepalives stop the node's `timeout` from closing the session while
+    /// the client reads elsewhere.
     last_keepalive: Instant,
 }
 
@@ -67,8 +70,8 @@ pub(crate) struct Relay {
     timeline: Option<i64>,
     /// READONLY sessions, by node.
     readers: BTreeMap<u64, Link>,
-    /// The position that a node must reach to serve this client's reads (session consistency). `None`: the client may have seen everything
-    /// that is committed.
+    /// The position that a node must reach to serve this client's reads (session consistency). `None`: the
+    /// client may have seen everything that is committed.
     seen: Option<Position>,
 }
 
@@ -124,7 +127,8 @@ impl Relay {
         }
     }
 
-    /// Whether the node accepts the client's commands without AUTH. The password may have been removed since the client connected.
+    /// Whether the node accepts the client's commands without AUTH. The password may have been removed since
+    /// the client connected.
     async fn is_logged_in(&mut self) -> Result<bool, Disconnect> {
         if !self.session.is_logged_in && self.ensure_primary().await? {
             let link = &mut self.primary.as_mut().ok_or(Disconnect)?.link;
@@ -134,8 +138,9 @@ impl Relay {
         Ok(self.session.is_logged_in)
     }
 
-    /// Handles READONLY. The primary session must stay linearizable, so a second session at the same node applies the user's permissions
-    /// and `rename-command`. If that session cannot be opened, the read sessions apply them later.
+    /// Handles READONLY. The primary session must stay linearizable, so a second session at the same node
+    /// applies the user's permissions and `rename-command`. If that session cannot be opened, the read
+    /// sessions apply them later.
     async fn begin_readonly(&mut self) -> Result<(), Disconnect> {
         self.ensure_primary().await?;
         let primary = self.primary.as_ref().map(|primary| primary.link.node);
@@ -194,7 +199,8 @@ impl Relay {
         Ok(link)
     }
 
-    /// Ensures that there is a primary session, and returns false on a timeout. Moves away from a node that is not ready, if possible.
+    /// Ensures that there is a primary session, and returns false on a timeout. Moves away from a node that
+    /// is not ready, if possible.
     async fn ensure_primary(&mut self) -> Result<bool, Disconnect> {
         let proxy = &self.proxy;
         if self.primary.as_ref().is_some_and(|primary| {
@@ -225,7 +231,8 @@ impl Relay {
                             link,
                             last_keepalive: Instant::now(),
                         });
-                        // A takeover may have lost the client's writes, so nothing on this connection may confirm them.
+                        // A takeover may have lost the client's writes, so nothing on this connection may
+                        // confirm them.
                         return if has_changed { Err(Disconnect) } else { Ok(true) };
                     }
                     Err(error) => {
@@ -242,8 +249,9 @@ impl Relay {
         Ok(self.primary.is_some())
     }
 
-    /// Handles the loss of the primary session. The client is disconnected if it is in a transaction, or if the node is still running and
-    /// so closed the session on purpose (CLIENT KILL, `timeout`). A node without a quorum closes sessions so that they move.
+    /// Handles the loss of the primary session. The client is disconnected if it is in a transaction, or if
+    /// the node is still running and so closed the session on purpose (CLIENT KILL, `timeout`). A node
+    /// without a quorum closes sessions so that they move.
     async fn on_primary_lost(&mut self) -> Result<(), Disconnect> {
         let Some(primary) = self.primary.take() else { return Ok(()) };
         let (id, start) = (primary.link.node, primary.link.start);
@@ -255,7 +263,8 @@ impl Relay {
         if was_deliberate || self.session.in_transaction() { Err(Disconnect) } else { Ok(()) }
     }
 
-    /// Sends the pending commands to the primary session and relays the replies. Returns whether the last reply was a success.
+    /// Sends the pending commands to the primary session and relays the replies. Returns whether the last
+    /// reply was a success.
     async fn send_to_primary(&mut self, batch: &mut Batch) -> Result<bool, Disconnect> {
         let mut succeeded = false;
         'tries: for _ in 0..TRIES {
@@ -288,7 +297,8 @@ impl Relay {
             if batch.pending.is_empty() {
                 return Ok(succeeded);
             }
-            // The client disconnected while blocked. The node must see the end of the stream, after all remaining input.
+            // The client disconnected while blocked. The node must see the end of the stream, after all
+            // remaining input.
             if batch.pending[0].0 == Kind::Blocking && self.client.wire.has_ended {
                 return self.pin_to_primary(Batch::default()).await.and(Err(Disconnect));
             }
@@ -388,8 +398,8 @@ impl Relay {
         Ok(None)
     }
 
-    /// Pins the client to its primary session. From now on traffic is passed through in both directions, and the two connections end
-    /// together.
+    /// Pins the client to its primary session. From now on traffic is passed through in both directions, and
+    /// the two connections end together.
     async fn pin_to_primary(&mut self, batch: Batch) -> Result<(), Disconnect> {
         if !batch.pending.is_empty() {
             self.ensure_primary().await?;
@@ -438,7 +448,8 @@ async fn until_lost(proxy: &Proxy, id: u64, silence: Duration) {
     }
 }
 
-/// The next reply of a node. `None` if the node is lost, or if the client disconnects during a blocking command (`waits`).
+/// The next reply of a node. `None` if the node is lost, or if the client disconnects during a blocking
+/// command (`waits`).
 async fn next_reply(
     proxy: &Proxy,
     client: &mut Client,

@@ -1,4 +1,5 @@
-//! Classifies commands by their effect on a session, and records the session state so that it can be replayed at another node.
+//! Classifies commands by their effect on a session, and records the session state so that it can be replayed
+//! at another node.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,8 @@ pub(crate) enum Kind {
     ReadOnly(bool),
     /// Asks for redirects or notifications that name other nodes.
     Redirect,
-    /// Pins the connection: replies can no longer be matched to commands, or the node has state that cannot be replayed.
+    /// Pins the connection: replies can no longer be matched to commands, or the node has state that cannot
+    /// be replayed.
     Pins,
     /// A line of an HTTP request, which a web page can make a browser send.
     Http,

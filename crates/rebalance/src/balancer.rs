@@ -1,4 +1,5 @@
-//! Measures the size and load of the shards, and plans slot migrations automatically when they are unbalanced.
+//! Measures the size and load of the shards, and plans slot migrations automatically when they are
+//! unbalanced.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,7 +26,8 @@ const BYTES_MIN: u64 = 256 << 20;
 const OVERLOAD_PERCENT: u64 = 130;
 /// A plan is worthwhile if it reduces the heaviest shard's weight to at most this percentage.
 const WORTHWHILE_PERCENT: u64 = 90;
-/// The total weight of each measure. Each slot weighs 1 in addition, so that empty slots move with their neighbours.
+/// The total weight of each measure. Each slot weighs 1 in addition, so that empty slots move with their
+/// neighbours.
 const TOTAL_WEIGHT: u64 = 1 << 24;
 
 /// The quantity that rebalancing equalizes across shards.

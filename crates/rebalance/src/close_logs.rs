@@ -1,6 +1,7 @@
 //! Closes the logs that a merge has emptied, so that the cluster has one log again.
 //!
-//! Apply decides whether that is safe (R230). The checks here give clearer errors, and keep nodes from having to restart.
+//! Apply decides whether that is safe (R230). The checks here give clearer errors, and keep nodes from having
+//! to restart.
 
 use std::time::Duration;
 
@@ -24,13 +25,14 @@ const BACKUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const TOO_OLD: CommandError = CommandError::fixed("ERR this needs cluster version 9: see QUORATE UPGRADE");
 const NOT_MERGED: CommandError = CommandError::fixed(
-    "ERR nothing was changed: merge the logs first, with CONFIG SET shard-logs shared shard-placement everywhere",
+    "ERR nothing was changed: merge the logs first, with CONFIG SET shard-logs shared shard-placement \
+     everywhere",
 );
 const NOT_EVERYWHERE: CommandError =
     CommandError::fixed("TRYAGAIN nothing was changed: the logs have not returned to all nodes yet");
 const NOT_SHIPPED: CommandError = CommandError::fixed(
-    "TRYAGAIN nothing was changed: the backups lack recent entries of these logs. See the warnings of QUORATE STATUS on each node, or unset \
-     backup-to",
+    "TRYAGAIN nothing was changed: the backups lack recent entries of these logs. See the warnings of \
+     QUORATE STATUS on each node, or unset backup-to",
 );
 
 /// Closes all logs but log 0, and returns their number.
@@ -67,7 +69,8 @@ pub async fn close_logs(node: &Gateway) -> Result<usize, CommandError> {
     }
 }
 
-/// Waits until the backups have every entry that is committed now. The close ends their chain, and nothing continues it later (R232).
+/// Waits until the backups have every entry that is committed now. The close ends their chain, and nothing
+/// continues it later (R232).
 async fn until_shipped(node: &Gateway) -> Result<(), CommandError> {
     let (logs, began) = (node.shards.all(), Instant::now());
     read_barrier(node, 0..logs.len()).await?;
@@ -94,7 +97,8 @@ fn is_hosted_everywhere(node: &Gateway) -> bool {
     node.shards.all().iter().all(has_all)
 }
 
-/// Checks that new logs can open. A node that still has replicas of closed logs would restart by itself, at the same time as the others.
+/// Checks that new logs can open. A node that still has replicas of closed logs would restart by itself, at
+/// the same time as the others.
 pub(crate) fn check_may_open_logs(node: &Gateway) -> Result<(), String> {
     let liveness = node.cluster.liveness();
     let mut ids = node.replica.with_keyspace(Keyspace::nodes_running_since_close);
@@ -104,6 +108,7 @@ pub(crate) fn check_may_open_logs(node: &Gateway) -> Result<(), String> {
     }
     let ids = Vec::from_iter(ids.iter().map(u64::to_string)).join(", ");
     Err(format!(
-        "new logs need a restart of each node that has run since the logs were closed. Restart these, one at a time: {ids}"
+        "new logs need a restart of each node that has run since the logs were closed. Restart these, one at \
+         a time: {ids}"
     ))
 }

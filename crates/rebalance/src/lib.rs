@@ -1,14 +1,15 @@
 //! Rebalancing: slot migration between shards, automatic load balancing, and replica placement.
 //!
-//! The *slot map* says which shard owns each slot. The *rebalancing plan* lists the slot migrations that are still to run. Both are stored
-//! in shard 0. `QUORATE SHARDS`, `QUORATE SLOTS MOVE`, `QUORATE REBALANCE` and the automatic balancer change the plan, and the leader of
-//! shard 0 executes it.
+//! The *slot map* says which shard owns each slot. The *rebalancing plan* lists the slot migrations that are
+//! still to run. Both are stored in shard 0. `QUORATE SHARDS`, `QUORATE SLOTS MOVE`, `QUORATE REBALANCE` and
+//! the automatic balancer change the plan, and the leader of shard 0 executes it.
 //!
 //! Shards that share a log are rows of a table, and a move between them only changes that table.
 //!
-//! Between logs, a migration moves keys in chunks while clients are served. Each chunk is one cross-shard transaction (see [`quorate_txn`]) that locks
-//! its slots in the source and the target, moves the keys, and updates the slot map. A crash therefore leaves nothing to repair, and the next
-//! leader continues with the plan.
+//! Between logs, a migration moves keys in chunks while clients are served. Each chunk is one cross-shard
+//! transaction (see [`quorate_txn`]) that locks its slots in the source and the target, moves the keys, and
+//! updates the slot map. A crash therefore leaves nothing to repair, and the next leader continues with the
+//! plan.
 //!
 //! | module | contents |
 //! |---|---|

@@ -10,7 +10,8 @@ use quorate_txn::Gateway;
 use crate::room;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const NOT_WITH_ORIGINS: &str = "shard-placement spread is ignored until QUORATE UPGRADE, because origins are configured: every node hosts all shards";
+const NOT_WITH_ORIGINS: &str = "shard-placement spread is ignored until QUORATE UPGRADE, because origins are \
+     configured: every node hosts all shards";
 
 /// Background task: keeps the placement in the replicated settings up to date.
 pub(crate) async fn run_placement(node: Rc<Gateway>, has_origins: bool) {

@@ -1,6 +1,8 @@
-//! Checks that the nodes have room for a change of layout: before it is made, and again for each chunk of a slot migration (R233).
+//! Checks that the nodes have room for a change of layout: before it is made, and again for each chunk of a
+//! slot migration (R233).
 //!
-//! This module predicts the sizes of the logs. [`Cluster::check_room`](quorate_cluster::Cluster::check_room) places them on the nodes.
+//! This module predicts the sizes of the logs. [`Cluster::check_room`](quorate_cluster::Cluster::check_room)
+//! places them on the nodes.
 
 use std::time::Duration;
 
@@ -69,7 +71,8 @@ impl LayoutParameters {
     }
 }
 
-/// Checks a change of the layout's parameters. `changes` may also set `maxmemory`. `weights` is the result of [`sample_bytes`].
+/// Checks a change of the layout's parameters. `changes` may also set `maxmemory`. `weights` is the result of
+/// [`sample_bytes`].
 pub fn check_parameters(
     node: &Gateway,
     after: LayoutParameters,
@@ -133,7 +136,8 @@ fn check_layout(
     node.cluster.check_room(&LayoutChange { spreads, logs, replication_factor, maxmemory, sizes })
 }
 
-/// The bytes of each log: now, and after each migration of slots. The weights divide a log's bytes among its slots.
+/// The bytes of each log: now, and after each migration of slots. The weights divide a log's bytes among its
+/// slots.
 fn sizes_during(
     slot_map: &SlotMap,
     mut sizes: Vec<u64>,
@@ -180,7 +184,8 @@ pub(crate) fn current_sizes(node: &Gateway) -> ShardSizes {
     ShardSizes { shards, node_capacity: node.config.maxmemory() }
 }
 
-/// Checks that every node has room for all logs. A parameter from a file or a restore has passed no check before.
+/// Checks that every node has room for all logs. A parameter from a file or a restore has passed no check
+/// before.
 pub(crate) fn check_everywhere(node: &Gateway) -> Result<(), String> {
     let ShardSizes { shards, node_capacity } = current_sizes(node);
     node.cluster.check_room(&LayoutChange {

@@ -1,9 +1,11 @@
-//! Shards that share one log: maintains the [`ShardTable`] and the advertised replicas, and plans the migrations that merge or split logs.
+//! Shards that share one log: maintains the [`ShardTable`] and the advertised replicas, and plans the
+//! migrations that merge or split logs.
 //!
-//! While the table exists, it is the layout that clients and operators see, and the logs converge on a [target](target_of_logs). To merge
-//! logs, the leader first copies their layout into a table and then migrates all keys to log 0. To split a log, it migrates the keys as
-//! the table says and then removes the table. Either way no key changes its shard. With `shard-groups`, the table stays, and the
-//! target divides its shards among the logs of the groups.
+//! While the table exists, it is the layout that clients and operators see, and the logs converge on a
+//! [target](target_of_logs). To merge logs, the leader first copies their layout into a table and then
+//! migrates all keys to log 0. To split a log, it migrates the keys as the table says and then removes the
+//! table. Either way no key changes its shard. With `shard-groups`, the table stays, and the target divides
+//! its shards among the logs of the groups.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -78,7 +80,8 @@ pub(crate) fn is_outdated(node: &Gateway) -> bool {
     }
 }
 
-/// Background task: the leader of log 0 maintains the table and the advertised replicas, and every node counts the keys of each shard.
+/// Background task: the leader of log 0 maintains the table and the advertised replicas, and every node
+/// counts the keys of each shard.
 pub(crate) async fn run_table(node: Rc<Gateway>) {
     let (mut advertisers, mut is_counting) = (BTreeMap::new(), false);
     loop {
@@ -121,7 +124,8 @@ async fn resize(node: &Gateway) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Writes the advertised replicas to the log if they should change. A single shard has none, so its clients are sent to the leader.
+/// Writes the advertised replicas to the log if they should change. A single shard has none, so its clients
+/// are sent to the leader.
 async fn advertise(node: &Gateway, advertisers: &mut BTreeMap<usize, Advertiser>) {
     let count = Some(node.config.shards()).filter(|count| *count > 1).unwrap_or(0);
     let silence = Timing::from(&node.config).election.1;

@@ -1,7 +1,8 @@
 //! Transactional changes to the slot map and the rebalancing plan.
 //!
-//! Both are stored in shard 0. They change in a transaction that locks shard 0 and the shards that gain or lose keys. A crash therefore
-//! leaves nothing to repair, and concurrent attempts by two nodes are safe (R24, R46).
+//! Both are stored in shard 0. They change in a transaction that locks shard 0 and the shards that gain or
+//! lose keys. A crash therefore leaves nothing to repair, and concurrent attempts by two nodes are safe (R24,
+//! R46).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -47,7 +48,8 @@ impl Layout {
         Ok(Self::of(node))
     }
 
-    /// Plans an equal share of the slots for each of `shards` shards, if the current plan is for another count. Returns whether it was.
+    /// Plans an equal share of the slots for each of `shards` shards, if the current plan is for another
+    /// count. Returns whether it was.
     pub fn plan_for(&mut self, shards: usize) -> bool {
         let is_new = std::mem::replace(&mut self.plan.shards, shards) != shards;
         if is_new {
@@ -61,9 +63,11 @@ impl Layout {
         self.plan.outcome(&self.slot_map).1
     }
 
-    /// Changes the plan. `decide` returns a description of the change and its reason, which is added to the plan's history.
+    /// Changes the plan. `decide` returns a description of the change and its reason, which is added to the
+    /// plan's history.
     ///
-    /// If the shards share a log, the new plan takes effect before this returns. A plan for which a node lacks room is refused.
+    /// If the shards share a log, the new plan takes effect before this returns. A plan for which a node
+    /// lacks room is refused.
     pub async fn amend(
         node: &Rc<Gateway>,
         decide: impl FnOnce(&mut Self) -> Result<String, CommandError> + Clone + 'static,
@@ -109,8 +113,9 @@ impl Layout {
         Ok(what)
     }
 
-    /// Locks `shards`, lets `change` modify the layout and add writes, and commits both. `shards` must begin with shard 0. With `slots`,
-    /// the other two are the source and the target of a migration, and only these slots are locked. Otherwise the shards are locked entirely.
+    /// Locks `shards`, lets `change` modify the layout and add writes, and commits both. `shards` must begin
+    /// with shard 0. With `slots`, the other two are the source and the target of a migration, and only these
+    /// slots are locked. Otherwise the shards are locked entirely.
     pub(crate) async fn change<T: 'static>(
         node: &Rc<Gateway>,
         shards: &[usize],
@@ -183,7 +188,8 @@ pub(crate) fn locks_ranges(node: &Gateway, shard: usize) -> bool {
     node.shards.opened()[shard].with_keyspace(|k| k.level().scales_out)
 }
 
-/// Makes all shards agree on the slot map and on shared state again, after one of them has lost log entries (R145).
+/// Makes all shards agree on the slot map and on shared state again, after one of them has lost log entries
+/// (R145).
 pub async fn resync_shards(node: &Rc<Gateway>) -> Result<(), CommandError> {
     let count = node.shards.all().len();
     let resync = move |node: &Gateway, _: &mut Layout, writes: &mut WritesByShard, _: &RemoteReads| {

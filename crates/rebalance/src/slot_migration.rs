@@ -1,7 +1,7 @@
 //! Slot migration: the leader of shard 0 creates missing shards and executes the rebalancing plan.
 //!
-//! Each step is a separate [transaction](Layout::change), so a new leader continues from the stored layout. If the leader of shard 0 does
-//! not host the source shard, the leader of the source shard moves the keys.
+//! Each step is a separate [transaction](Layout::change), so a new leader continues from the stored layout.
+//! If the leader of shard 0 does not host the source shard, the leader of the source shard moves the keys.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -76,7 +76,8 @@ pub(crate) async fn run_migrations(node: Rc<Gateway>) {
     }
 }
 
-/// Whether migration must pause. It writes every key to a log again, and must not use the disk space reserved for reads and deletions.
+/// Whether migration must pause. It writes every key to a log again, and must not use the disk space reserved
+/// for reads and deletions.
 fn lacks_space(node: &Gateway) -> bool {
     // An empty cluster is exempt: a new cluster serves only once it has its shards.
     let has_keys = || node.shards.all().iter().any(|shard| shard.shard_size().keys > 0);
@@ -155,8 +156,8 @@ async fn step(node: &Rc<Gateway>) -> Result<bool, TxnError> {
     Ok(true)
 }
 
-/// Plans the migrations that merge the logs, or that divide them as the shard table says. When each shard has its own log, removes the table. Returns
-/// false if there is nothing to do.
+/// Plans the migrations that merge the logs, or that divide them as the shard table says. When each shard has
+/// its own log, removes the table. Returns false if there is nothing to do.
 async fn follow_table(node: &Rc<Gateway>, slot_map: &SlotMap) -> Result<bool, CommandError> {
     let Some(target) = shard_table::target_of_logs(node) else { return Ok(false) };
     if !slot_map.moves_to(&target).is_empty() {
@@ -182,7 +183,8 @@ async fn bootstrap_shard(node: &Rc<Gateway>, slot_map: &SlotMap, wanted: usize) 
         node.cluster.set_process_warning(PAUSE_WARNING, checked.clone().err());
         checked.or(Err(PAUSED))?;
 
-        // Without a majority, the request would wait, and could follow a forced recovery with the lost nodes as founders.
+        // Without a majority, the request would wait, and could follow a forced recovery with the lost nodes
+        // as founders.
         if !node.cluster.consensus().is_current().await {
             return Err(TxnError::Failed(CommandError::fixed("ERR no majority answers")));
         }
@@ -316,7 +318,8 @@ async fn migrate_chunk(
         Err(ChunkError::NoInventory) => Err(CONFLICT),
         Err(ChunkError::TooLarge) => {
             tracing::warn!(
-                "slot migration is stalled: too many values are larger than move-value-max. Raise it or shrink the values"
+                "slot migration is stalled: too many values are larger than move-value-max. Raise it or \
+                 shrink the values"
             );
             clock::sleep(STALLED_PAUSE).await;
             Err(CONFLICT)

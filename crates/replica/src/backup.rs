@@ -1,17 +1,20 @@
-//! The file formats of backups: base backups, and the log archive that point-in-time recovery replays on top of them.
+//! The file formats of backups: base backups, and the log archive that point-in-time recovery replays on top
+//! of them.
 //!
 //! - `bundle`: the base backup of a cluster with several shards.
 //! - [`log_archive`]: archived log files, and the file names in a backup location.
 //! - [`position`]: the identity of a position in an archived log.
 //!
-//! The base backup of a single shard is a snapshot file, byte for byte, so every later version can read it. A bundle contains one such file
-//! per shard. A running node produces backups with [`crate::Backup`], and [`crate::recovery`] restores them.
+//! The base backup of a single shard is a snapshot file, byte for byte, so every later version can read it. A
+//! bundle contains one such file per shard. A running node produces backups with [`crate::Backup`], and
+//! [`crate::recovery`] restores them.
 //!
 //! # Why a restored cluster reuses no node ID
 //!
-//! The state records the last batch of each node and the last start of each member. A new node 1 would find its first batches already
-//! applied, and would take its data directory for an older copy. So the restored node gets an ID that the old cluster never used. The
-//! cluster ID, the secret and the membership are new too, so the new node and the old members reject each other.
+//! The state records the last batch of each node and the last start of each member. A new node 1 would find
+//! its first batches already applied, and would take its data directory for an older copy. So the restored
+//! node gets an ID that the old cluster never used. The cluster ID, the secret and the membership are new
+//! too, so the new node and the old members reject each other.
 
 pub(crate) mod bundle;
 pub mod log_archive;

@@ -1,11 +1,12 @@
 //! The changesets that an active-active region retains for other regions and for a rebuild (R192).
 //!
-//! They are a result of apply, equal on all replicas, but no part of a snapshot. The newest stay in memory, and are usually dropped there
-//! once all regions have them. A segment is written as one file when it is full, and before a snapshot lets the log be purged. After a
-//! restart, the replay of the log produces the later ones again. A node that lacks some fetches them from another node.
+//! They are a result of apply, equal on all replicas, but no part of a snapshot. The newest stay in memory,
+//! and are usually dropped there once all regions have them. A segment is written as one file when it is
+//! full, and before a snapshot lets the log be purged. After a restart, the replay of the log produces the
+//! later ones again. A node that lacks some fetches them from another node.
 //!
-//! A file is named `GROUP-REGION-FIRST-LAST`, in hexadecimal. It has the length (4 bytes) and the bytes of each changeset, which end with
-//! their own checksum.
+//! A file is named `GROUP-REGION-FIRST-LAST`, in hexadecimal. It has the length (4 bytes) and the bytes of
+//! each changeset, which end with their own checksum.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +30,8 @@ const DIRECTORY: &str = "changesets";
 /// A segment is written at this size. Reading one pauses the node.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Files are removed in steps this far apart. On a file system that discards freed blocks, a burst delays the fsync of the log.
+/// Files are removed in steps this far apart. On a file system that discards freed blocks, a burst delays the
+/// fsync of the log.
 const REMOVAL_INTERVAL_MS: u64 = 250;
 /// A step removes one file, and this fraction of the others.
 const REMOVAL_DIVISOR: usize = 128;
@@ -110,8 +112,8 @@ impl Changesets {
         }
     }
 
-    /// If the keyspace is in another group than the segments, keeps only the files that its state accounts for. Later ones may come from
-    /// entries that a power failure has taken out of the log.
+    /// If the keyspace is in another group than the segments, keeps only the files that its state accounts
+    /// for. Later ones may come from entries that a power failure has taken out of the log.
     fn follow_group(&self, keyspace: &Keyspace) {
         let regions = keyspace.regions().filter(|regions| !regions.is_joining());
         let (group, mut state) = (regions.map(|regions| regions.group()), self.state.borrow_mut());
@@ -282,8 +284,8 @@ impl Changesets {
         self.check_writes(&mut self.state.borrow_mut()).map_or(Ok(()), Err)
     }
 
-    /// Changesets of a region from a number on: about `bytes_max` or fewer. Empty if this node lacks that number. May read a file of about
-    /// a megabyte. A damaged file is removed, so that it is fetched again.
+    /// Changesets of a region from a number on: about `bytes_max` or fewer. Empty if this node lacks that
+    /// number. May read a file of about a megabyte. A damaged file is removed, so that it is fetched again.
     #[must_use]
     pub fn read(&self, region: RegionId, from: u64, bytes_max: usize) -> Vec<Changeset> {
         let state = &mut *self.state.borrow_mut();
@@ -300,7 +302,8 @@ impl Changesets {
             match self.read_file(&path, start, segment.last) {
                 Ok(changesets) => state.cache.insert(region, changesets),
                 Err(error) => {
-                    tracing::warn!(%error, "{} cannot be read: fetching its changesets from another node", path.display());
+                    tracing::warn!(%error, "{} cannot be read: fetching its changesets from another \
+                         node", path.display());
                     *state.bytes.entry(region).or_default() -= segment.bytes;
                     state.segments.remove(&start);
                     self.remove_files([path]);

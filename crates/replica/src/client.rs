@@ -10,13 +10,15 @@ use quorate_resp::Protocol;
 
 use crate::trace::TraceParent;
 
-/// A callback that runs in order with the commands of a connection. It receives the keyspace and the applied index at that position.
+/// A callback that runs in order with the commands of a connection. It receives the keyspace and the applied
+/// index at that position.
 pub type OrderedCallback = Box<dyn FnOnce(&Keyspace, u64)>;
 
 /// A client connection, as the replica sees it.
 ///
-/// There are two lanes: writes together with the reads queued behind them, and all other reads. Within a lane, replies come in the order in
-/// which the commands were submitted. A connection uses one lane at a time.
+/// There are two lanes: writes together with the reads queued behind them, and all other reads. Within a
+/// lane, replies come in the order in which the commands were submitted. A connection uses one lane at a
+/// time.
 pub trait Client {
     /// The client ID, unique in the cluster. 0 means that this is not a client connection.
     fn id(&self) -> u64 {
@@ -26,7 +28,8 @@ pub trait Client {
     /// Appends to the reply of the current command. Calls `run` exactly once.
     fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>));
 
-    /// How a worker thread encodes this client's replies. With `None`, its commands are executed on the main thread.
+    /// How a worker thread encodes this client's replies. With `None`, its commands are executed on the main
+    /// thread.
     fn reply_format(&self) -> Option<ReplyFormat> {
         None
     }
@@ -70,8 +73,8 @@ pub trait Client {
         unreachable!("this client sends no script or transaction down the read path");
     }
 
-    /// Accepts the reply just written for a read, and returns its length in bytes. Returns `None` if there is no memory for it: the reply
-    /// is discarded, and the caller writes an error instead.
+    /// Accepts the reply just written for a read, and returns its length in bytes. Returns `None` if there is
+    /// no memory for it: the reply is discarded, and the caller writes an error instead.
     fn accept_reply(&self) -> Option<usize> {
         Some(0)
     }
@@ -101,9 +104,9 @@ pub trait Client {
         DEFAULT_USER
     }
 
-    /// Reports that the current command blocks on a key. Nothing is written yet, and [`Client::done`] follows later. `waiter` identifies
-    /// the command to `Replica::release`. Returns a reason if the command should be unblocked at once, usually because the client has
-    /// disconnected.
+    /// Reports that the current command blocks on a key. Nothing is written yet, and [`Client::done`] follows
+    /// later. `waiter` identifies the command to `Replica::release`. Returns a reason if the command should
+    /// be unblocked at once, usually because the client has disconnected.
     fn on_block(&self, waiter: BlockedId, has_timeout: bool) -> Option<UnblockReason> {
         let _ = (waiter, has_timeout);
         Some(UnblockReason::Timeout)

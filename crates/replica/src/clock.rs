@@ -1,8 +1,9 @@
 //! The clock that timestamps log entries (R2, R66).
 //!
-//! It follows this host's wall clock, checked against the monotonic clock, as long as the majority of the members' clocks agree. Otherwise
-//! it follows the majority. Every response on a control connection, including a vote, carries the sender's wall clock. So a node cannot
-//! become leader without having seen a majority of the clocks.
+//! It follows this host's wall clock, checked against the monotonic clock, as long as the majority of the
+//! members' clocks agree. Otherwise it follows the majority. Every response on a control connection,
+//! including a vote, carries the sender's wall clock. So a node cannot become leader without having seen a
+//! majority of the clocks.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,12 +16,14 @@ use crate::types::{Member, NodeId};
 
 /// Clock skew is tolerated up to this value or `clock-step-max`, whichever is larger.
 const SKEW_TOLERANCE_MIN_MS: u64 = 1000;
-/// An older sample of a peer's clock is ignored, because the clock may have been corrected. Members poll each other twice a second.
+/// An older sample of a peer's clock is ignored, because the clock may have been corrected. Members poll each
+/// other twice a second.
 const SAMPLE_TTL: Duration = Duration::from_secs(2);
 /// Upper bound on any plausible clock reading.
 const LATEST_MS: u64 = 1 << 53;
 
-/// The leader's clock: wall time that never goes backwards, unless a majority of the clocks shows that it was wrong.
+/// The leader's clock: wall time that never goes backwards, unless a majority of the clocks shows that it was
+/// wrong.
 pub struct Clock {
     state: Mutex<State>,
     step_max_ms: u64,
@@ -35,7 +38,8 @@ struct State {
     is_diverged: bool,
     /// When this node last saw the log's time change, and that time.
     log: (Instant, u64),
-    /// For each other member: when its clock was last sampled, and the Unix milliseconds that it showed when this host booted.
+    /// For each other member: when its clock was last sampled, and the Unix milliseconds that it showed when
+    /// this host booted.
     others: BTreeMap<NodeId, (Instant, i64)>,
 }
 
@@ -89,8 +93,9 @@ impl State {
         let mut clocks: Vec<i64> = self.others(now).map(|(_, there)| there).collect();
         clocks.push(wall.cast_signed() - booted);
         clocks.sort_unstable();
-        // An even number of clocks has two medians. If the log's time lies between them, it continues without a jump or a standstill. If it
-        // is behind both, as after a long outage, it advances only to the earlier one.
+        // An even number of clocks has two medians. If the log's time lies between them, it continues without
+        // a jump or a standstill. If it is behind both, as after a long outage, it advances only to the
+        // earlier one.
         let (low, high) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
         let [own, log] = [self.base, self.log].map(|clock| extrapolate(clock, now).cast_signed() - booted);
         let right = log.clamp(low, high);

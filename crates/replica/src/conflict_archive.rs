@@ -1,10 +1,12 @@
-//! The conflicts that have left the list of an active-active region (R207). One merge can produce more than fit into memory.
+//! The conflicts that have left the list of an active-active region (R207). One merge can produce more than
+//! fit into memory.
 //!
-//! Like the changesets, they are a result of apply and no part of a snapshot. A segment is written when it is full, and before a
-//! snapshot lets the log be purged. After a restart, the replay of the log produces the later ones again. A node that installs a snapshot
-//! lacks those of the entries that it has skipped.
+//! Like the changesets, they are a result of apply and no part of a snapshot. A segment is written when it is
+//! full, and before a snapshot lets the log be purged. After a restart, the replay of the log produces the
+//! later ones again. A node that installs a snapshot lacks those of the entries that it has skipped.
 //!
-//! A file is named `GROUP-FIRST-LAST`, with its IDs. It has the records of [`Keyspace::take_evicted_conflicts`], and their CRC-32C.
+//! A file is named `GROUP-FIRST-LAST`, with its IDs. It has the records of
+//! [`Keyspace::take_evicted_conflicts`], and their CRC-32C.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,7 +27,8 @@ use crate::durable::{durable, write_atomically};
 const DIRECTORY: &str = "conflicts";
 /// A segment is written at this size.
 const SEGMENT_BYTES: usize = 1 << 20;
-/// One call of [`ConflictArchive::trim`] removes this many files at most, because a burst delays the fsync of the log.
+/// One call of [`ConflictArchive::trim`] removes this many files at most, because a burst delays the fsync of
+/// the log.
 const REMOVALS_MAX: usize = 8;
 
 /// Conflicts with consecutive IDs.
@@ -72,7 +75,8 @@ impl ConflictArchive {
         self.dir.join(format!("{:016x}-{first}-{last}", self.group.get()))
     }
 
-    /// If the keyspace is in a new group, finds its files and removes the others. A region that joins again keeps its conflicts.
+    /// If the keyspace is in a new group, finds its files and removes the others. A region that joins again
+    /// keeps its conflicts.
     fn follow_group(&self, keyspace: &Keyspace) {
         let Some(regions) = keyspace.regions().filter(|regions| !regions.is_joining()) else { return };
         if self.group.replace(regions.group()) == regions.group() && self.state.borrow().is_some() {

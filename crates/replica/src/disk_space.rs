@@ -1,5 +1,6 @@
-//! Free disk space. A node exits if its log cannot grow (R7), and the disks of a cluster fill up together. So each node reports its free
-//! space, and client writes are refused while there is still space for the cluster's own entries.
+//! Free disk space. A node exits if its log cannot grow (R7), and the disks of a cluster fill up together. So
+//! each node reports its free space, and client writes are refused while there is still space for the
+//! cluster's own entries.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,7 +19,8 @@ pub(crate) const SEGMENT_SINCE_LEVEL: u16 = 9;
 /// How often a paused replication connection checks whether it may resume.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A snapshot of this size is tried unless accepted entries need the space. It may be that of a witness, or replace a large one.
+/// A snapshot of this size is tried unless accepted entries need the space. It may be that of a witness, or
+/// replace a large one.
 const SMALL_SNAPSHOT_BYTES: u64 = 64 << 10;
 
 /// The free space on a node's disk.
@@ -51,7 +53,8 @@ pub enum DiskPressure {
     /// There is enough space.
     #[default]
     None,
-    /// The node keeps only its newest snapshot, no log that it covers, and no spare segments. It takes snapshots sooner.
+    /// The node keeps only its newest snapshot, no log that it covers, and no spare segments. It takes
+    /// snapshots sooner.
     Moderate,
     /// The node also retains no log for backups or for a standby region.
     Severe,
@@ -116,7 +119,8 @@ struct State {
 }
 
 impl State {
-    /// Whether the disk has room for the accepted entries, for `entries`, and for `snapshot_bytes` beside them.
+    /// Whether the disk has room for the accepted entries, for `entries`, and for `snapshot_bytes` beside
+    /// them.
     fn has_room(&self, entries: Appends, snapshot_bytes: u64) -> bool {
         let entries = self.accepted_before.and(self.accepted).and(entries);
         self.verdict
@@ -177,7 +181,8 @@ impl LocalDiskSpace {
 
     /// Waits until the log has room for `count` entries from the leader, which take `bytes` in their message.
     ///
-    /// Fails if the next checks of the disk find none. The caller then drops the message and its connection, because the leader sends it again.
+    /// Fails if the next checks of the disk find none. The caller then drops the message and its connection,
+    /// because the leader sends it again.
     pub(crate) async fn take_for_entries(&self, count: u64, bytes: u64) -> io::Result<()> {
         const ATTEMPTS: u32 = 10;
         let try_take = || self.state().take_for_entries(Appends::new(count, bytes));

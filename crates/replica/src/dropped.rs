@@ -1,6 +1,7 @@
 //! Keeps the log and the snapshots of a node before acknowledged entries are dropped from them (R196).
 //!
-//! The copy is the directory `dropped-N` in the data directory, which `quorate restore` reads. Only the operator deletes it.
+//! The copy is the directory `dropped-N` in the data directory, which `quorate restore` reads. Only the
+//! operator deletes it.
 //!
 //! | file | meaning |
 //! |---|---|
@@ -155,7 +156,8 @@ impl<'a> DroppedData<'a> {
         Ok(())
     }
 
-    /// Copies the files, unless they exceed a size. It does not yield, so that Raft cannot change them meanwhile.
+    /// Copies the files, unless they exceed a size. It does not yield, so that Raft cannot change them
+    /// meanwhile.
     pub(crate) fn copy_up_to(&self, bytes_max: u64) -> io::Result<bool> {
         let (disk, to) = (&self.env.disk, self.path());
         if is_injected(Bug::RewindKeepsNoCopy) {

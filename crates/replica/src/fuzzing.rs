@@ -1,5 +1,5 @@
-//! Entry points for `fuzz/`: the decoders of bytes from other nodes, each with a property that is checked. Only compiled with the feature
-//! `fuzzing`, which only `fuzz/` enables.
+//! Entry points for `fuzz/`: the decoders of bytes from other nodes, each with a property that is checked.
+//! Only compiled with the feature `fuzzing`, which only `fuzz/` enables.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -84,7 +84,8 @@ pub fn stream(bytes: &[u8], cuts: &[usize]) {
     }
 }
 
-/// Frames arbitrary messages, which must arrive unchanged however the stream is chunked. `seed` decides how `bytes` is split into messages.
+/// Frames arbitrary messages, which must arrive unchanged however the stream is chunked. `seed` decides how
+/// `bytes` is split into messages.
 pub fn round_trip(bytes: &[u8], cuts: &[usize], seed: u64) {
     let len = 1 + (seed % 50) as usize;
     // Some messages span several frames.
@@ -136,7 +137,8 @@ fn append_wire(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
     wire
 }
 
-/// Verifies arbitrary bytes as a streamed snapshot file and as archived log. The result must not depend on the chunking.
+/// Verifies arbitrary bytes as a streamed snapshot file and as archived log. The result must not depend on
+/// the chunking.
 pub fn snapshot(bytes: &[u8], cuts: &[usize]) {
     let _judged = crate::backup::log_archive::verify_chunk(bytes);
     let outcome = |cuts: &[usize]| {

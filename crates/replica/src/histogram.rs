@@ -5,7 +5,8 @@ const LONGEST_NS: u64 = (1 << 40) - 1;
 /// The first bucket of LATENCY HISTOGRAM ends here.
 const FIRST_DOUBLING_NS: u64 = 1024;
 
-/// A histogram of durations with a precision of 3 %. It has a fixed size of 9 KB, because its memory counts towards `maxmemory`.
+/// A histogram of durations with a precision of 3 %. It has a fixed size of 9 KB, because its memory counts
+/// towards `maxmemory`.
 #[derive(Debug, Clone)]
 pub struct Histogram {
     counts: Box<[u64]>,
@@ -97,7 +98,8 @@ impl Histogram {
         found.map_or(0, |(ns, _)| ns)
     }
 
-    /// The buckets of LATENCY HISTOGRAM: for each power of two that has durations, its end in microseconds and the cumulative count.
+    /// The buckets of LATENCY HISTOGRAM: for each power of two that has durations, its end in microseconds
+    /// and the cumulative count.
     #[must_use]
     pub fn power_of_two_buckets(&self) -> Vec<(u64, u64)> {
         let (mut found, mut seen) = (Vec::<(u64, u64)>::new(), 0);

@@ -1,17 +1,19 @@
-//! One shard's replica on one node: Raft (by openraft), the write and read paths, snapshots, log compaction, backup and recovery.
+//! One shard's replica on one node: Raft (by openraft), the write and read paths, snapshots, log compaction,
+//! backup and recovery.
 //!
 //! Two parts communicate through channels:
 //!
-//! - [`Consensus`], the Raft side, owns openraft, the log and the cluster bus. It is `Send` and never waits for apply, so a slow command
-//!   delays neither heartbeats nor votes (R20).
-//! - [`Replica`] runs on the thread of the client sessions. It batches commands, applies committed entries to the keyspace, executes reads,
-//!   replies to clients and writes snapshots.
+//! - [`Consensus`], the Raft side, owns openraft, the log and the cluster bus. It is `Send` and never waits
+//!   for apply, so a slow command delays neither heartbeats nor votes (R20).
+//! - [`Replica`] runs on the thread of the client sessions. It batches commands, applies committed entries to
+//!   the keyspace, executes reads, replies to clients and writes snapshots.
 //!
 //! No other crate depends on openraft.
 //!
 //! # Layers
 //!
-//! From the top down. A module imports only from its own row and the rows below; `tests/layers.py` checks this.
+//! From the top down. A module imports only from its own row and the rows below; `tests/layers.py` checks
+//! this.
 //!
 //! | modules | purpose |
 //! |---|---|
@@ -33,22 +35,26 @@
 //!
 //! # The path of a write
 //!
-//! 1. On the gateway node, the one that the client is connected to, [`Replica::write`] adds the command to the open batch
-//!    (`write::outbox`).
-//! 2. The event loop (`replica::event_loop`) proposes the batch if this node leads, and otherwise forwards it to the leader
-//!    (`raft::forwarder`).
-//! 3. The leader timestamps the batch, appends it as one log entry (`raft::log_storage`) and replicates it (`raft::network`).
-//! 4. Once a majority has the entry, `raft::state_machine` hands it to the replica on every node, which applies it (`replica::apply`).
+//! 1. On the gateway node, the one that the client is connected to, [`Replica::write`] adds the command to
+//!    the open batch (`write::outbox`).
+//! 2. The event loop (`replica::event_loop`) proposes the batch if this node leads, and otherwise forwards it
+//!    to the leader (`raft::forwarder`).
+//! 3. The leader timestamps the batch, appends it as one log entry (`raft::log_storage`) and replicates it
+//!    (`raft::network`).
+//! 4. Once a majority has the entry, `raft::state_machine` hands it to the replica on every node, which
+//!    applies it (`replica::apply`).
 //! 5. The gateway node replies to the [`Client`] from its own apply.
 //!
 //! # The path of a read
 //!
 //! 1. [`Replica::read`] queues the command on any node that has the data (`read::read_index`).
-//! 2. The node requests one read index from the leader for all queued reads. The leader answers at once while its leader lease is valid,
-//!    and otherwise confirms its leadership with a majority first (`raft::leader_lease`).
+//! 2. The node requests one read index from the leader for all queued reads. The leader answers at once while
+//!    its leader lease is valid, and otherwise confirms its leadership with a majority first
+//!    (`raft::leader_lease`).
 //! 3. When the node has applied that index, it executes the reads on its own keyspace (`replica::replies`).
 //!
-//! A read that is pipelined behind a write skips the read index: it runs at its position in the write's batch.
+//! A read that is pipelined behind a write skips the read index: it runs at its position in the write's
+//! batch.
 
 mod advice;
 pub mod backup;

@@ -1,7 +1,8 @@
 //! The replica: batches client commands, applies committed entries, executes reads and replies.
 //!
-//! It runs on the thread of the client sessions. Each iteration of its event loop ([`EventLoop::run`]) handles everything that is pending, so
-//! fixed costs are paid per iteration or per batch, not per command. This file has the API that sessions call.
+//! It runs on the thread of the client sessions. Each iteration of its event loop ([`EventLoop::run`])
+//! handles everything that is pending, so fixed costs are paid per iteration or per batch, not per command.
+//! This file has the API that sessions call.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -138,7 +139,8 @@ pub enum Milestone {
     Begin(Option<EntryId>),
     /// The keys that expire at the entry's time have been removed. Its commands follow.
     Reclaimed,
-    /// Worker threads have finished. Their time is charged to the commands that they executed, not to the next one.
+    /// Worker threads have finished. Their time is charged to the commands that they executed, not to the
+    /// next one.
     Resumed,
     /// The entry has been applied.
     Applied,
@@ -193,11 +195,13 @@ pub struct Options {
     pub retained: RetainedTotal,
     /// The limit on bytes of pending writes. Above it, clients get `CLUSTERDOWN OVERLOADED`.
     pub pending_bytes_max: usize,
-    /// A snapshot is due when the log has grown by this many bytes since the last one, or by that snapshot's size if it is larger.
+    /// A snapshot is due when the log has grown by this many bytes since the last one, or by that snapshot's
+    /// size if it is larger.
     pub snapshot_log_bytes: u64,
     /// How many bytes of log are kept by log compaction, for followers that lag a little.
     pub log_keep_bytes: u64,
-    /// The limit on bytes of log kept for a follower that cannot keep up. The size of the last snapshot applies if it is larger.
+    /// The limit on bytes of log kept for a follower that cannot keep up. The size of the last snapshot
+    /// applies if it is larger.
     pub follower_log_max: u64,
     /// Reports the limits that may change.
     pub limits: Rc<dyn Fn() -> LiveLimits>,
@@ -258,7 +262,8 @@ pub(crate) struct Inner {
     pub(crate) digests: Digests,
     digest_history: Arc<crate::raft::divergence::DigestHistory>,
     progress: Arc<crate::progress::ApplyProgress>,
-    /// On a non-hosting node: the ID of the last read request, and the leader's replies to it that are not delivered yet.
+    /// On a non-hosting node: the ID of the last read request, and the leader's replies to it that are not
+    /// delivered yet.
     forwarded_replies: (u64, std::collections::VecDeque<non_hosting::recorded_replies::RecordedReply>),
     /// The recent cost of entries and of reads, on a node with several cores.
     apply_cost: CostEstimate,
@@ -529,15 +534,15 @@ impl Replica {
         self.shared.inner.borrow().target.leader == Some(self.shared.consensus.identity.node_id())
     }
 
-    /// Whether the node has applied everything that was committed before it started. Until then it knows neither the data nor the password,
-    /// and replies with `LOADING`.
+    /// Whether the node has applied everything that was committed before it started. Until then it knows
+    /// neither the data nor the password, and replies with `LOADING`.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.shared.ready.get()
     }
 
-    /// Puts subscriber counts into the entry, for a command that may publish. That command must be the very next write. Each item is a
-    /// subscription kind, a name and a count.
+    /// Puts subscriber counts into the entry, for a command that may publish. That command must be the very
+    /// next write. Each item is a subscription kind, a name and a count.
     pub fn announce_subscriber_counts(&self, all: &[[Vec<u8>; 3]]) {
         let words = all.iter().flatten().map(Vec::as_slice);
         let line: Vec<&[u8]> = std::iter::once(&b"\0listeners"[..]).chain(words).collect();
@@ -553,14 +558,16 @@ impl Replica {
         self.shared.wakeup.notify_one();
     }
 
-    /// Like [`Self::write`] and [`Self::read_behind_writes`] for each of the commands. Returns false if the caller must use those instead.
+    /// Like [`Self::write`] and [`Self::read_behind_writes`] for each of the commands. Returns false if the
+    /// caller must use those instead.
     #[must_use]
     pub fn write_encoded(&self, client: &Rc<dyn Client>, commands: &EncodedCommands) -> bool {
         self.shared.wakeup.notify_one();
         self.shared.inner.borrow_mut().outbox.append(client, commands)
     }
 
-    /// Like [`Self::write`], for a very large command. It yields to other tasks while it copies the command (R20).
+    /// Like [`Self::write`], for a very large command. It yields to other tasks while it copies the command
+    /// (R20).
     pub async fn write_large(&self, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
         let copy = async |batch: &mut BatchBuilder| {
             batch.open_command(client.user(), db, args.len());
@@ -616,8 +623,8 @@ impl Replica {
         waiter.wait_for_reply()
     }
 
-    /// Executes a read on the local state, without a read index. The caller must know that this is correct, and that none of the keys
-    /// expires by `now_ms`.
+    /// Executes a read on the local state, without a read index. The caller must know that this is correct,
+    /// and that none of the keys expires by `now_ms`.
     pub fn read_now(&self, client: &dyn Client, db: usize, args: &[&[u8]], now_ms: u64) {
         let (keyspace, seed) = (&self.shared.inner.borrow().keyspace, self.seed());
         let read = |now_ms| replies::write_read_reply(keyspace, client, (db, args), now_ms, seed);
@@ -654,8 +661,8 @@ impl Replica {
         matches!(rx.await, Ok(Ok(())))
     }
 
-    /// Asks the other replicas to fsync their logs, and counts those that have at least `index`. Stops when `wanted` have, or after
-    /// `limit`.
+    /// Asks the other replicas to fsync their logs, and counts those that have at least `index`. Stops when
+    /// `wanted` have, or after `limit`.
     pub async fn replicas_synced(&self, index: u64, wanted: i64, limit: Duration) -> i64 {
         let consensus = &self.shared.consensus;
         let me = consensus.identity.node_id();
@@ -692,8 +699,8 @@ impl Replica {
         self.shared.inner.borrow_mut().outbox.keep_together(false);
     }
 
-    /// Whether the client's next command would directly follow its previous one in the batch. With several shards, pipelined commands must:
-    /// if one cannot run, those after it must not run either (R40).
+    /// Whether the client's next command would directly follow its previous one in the batch. With several
+    /// shards, pipelined commands must: if one cannot run, those after it must not run either (R40).
     #[must_use]
     pub fn continues_pipeline(&self, client: u64) -> bool {
         self.shared.inner.borrow().outbox.continues(client)
@@ -764,8 +771,8 @@ impl Replica {
         self.shared.wakeup.notify_one();
     }
 
-    /// Like [`Self::read`], for a payload with one script or transaction. If it turns out to need the log, it moves there together with
-    /// the later reads of its client.
+    /// Like [`Self::read`], for a payload with one script or transaction. If it turns out to need the log, it
+    /// moves there together with the later reads of its client.
     pub fn read_element(&self, client: &Rc<dyn Client>, payload: Vec<u8>) {
         let mut inner = self.shared.inner.borrow_mut();
         if is_injected(Bug::ReadOnlyRequestIsStale)
@@ -784,8 +791,8 @@ impl Replica {
         self.shared.inner.borrow().outbox.ends_with(client)
     }
 
-    /// Calls `f` with the leader's time when `count` reads that have arrived by now can be executed linearizably by a
-    /// [`KeyspaceReader`](crate::KeyspaceReader). Without a quorum, `f` is dropped.
+    /// Calls `f` with the leader's time when `count` reads that have arrived by now can be executed
+    /// linearizably by a [`KeyspaceReader`](crate::KeyspaceReader). Without a quorum, `f` is dropped.
     pub fn after_read_index(&self, count: u64, f: OnReadIndex) {
         self.shared.inner.borrow_mut().reads.elsewhere(count, f);
         self.shared.wakeup.notify_one();
@@ -797,31 +804,35 @@ impl Replica {
         self.shared.wakeup.notify_one();
     }
 
-    /// Calls `f` with the keyspace and the applied index, ordered like a linearizable read of `client`. Pass 0 for no client.
+    /// Calls `f` with the keyspace and the applied index, ordered like a linearizable read of `client`. Pass
+    /// 0 for no client.
     pub fn local(&self, client: u64, f: OrderedCallback) {
         self.shared.inner.borrow_mut().reads.local(client, f);
         self.shared.wakeup.notify_one();
     }
 
-    /// Calls `f` with the locally applied state. That is never older than anything this node's clients have written or read (session
-    /// reads). Used for READONLY connections and for metadata.
+    /// Calls `f` with the locally applied state. That is never older than anything this node's clients have
+    /// written or read (session reads). Used for READONLY connections and for metadata.
     pub fn with_keyspace<R>(&self, f: impl FnOnce(&Keyspace) -> R) -> R {
         f(&self.shared.inner.borrow().keyspace)
     }
 
-    /// The applied index. `None` within an [`OrderedCallback`] of this replica, which gets the index as an argument.
+    /// The applied index. `None` within an [`OrderedCallback`] of this replica, which gets the index as an
+    /// argument.
     #[must_use]
     pub fn try_index(&self) -> Option<u64> {
         self.shared.inner.try_borrow().ok().map(|inner| inner.keyspace.index())
     }
 
-    /// Call regularly while other logs are available. If this log makes no progress, messages from other nodes stop waiting for it (R41).
+    /// Call regularly while other logs are available. If this log makes no progress, messages from other
+    /// nodes stop waiting for it (R41).
     pub fn skip_if_stalled(&self) {
         let inner = &mut *self.shared.inner.borrow_mut();
         inner.dispatcher.skip_if_stalled(inner.keyspace.index());
     }
 
-    /// Whether subscribers have received a message that is ahead of this replica. Its reads then need a read index.
+    /// Whether subscribers have received a message that is ahead of this replica. Its reads then need a read
+    /// index.
     #[must_use]
     pub fn lags_behind_messages(&self) -> bool {
         let inner = self.shared.inner.borrow();
@@ -883,7 +894,8 @@ impl Replica {
         on_executor(&*executor, f).await
     }
 
-    /// Gives access to the state that serves Redis replicas (PSYNC). While there is one log, the caller must [lock](Self::lock_keyspace) it.
+    /// Gives access to the state that serves Redis replicas (PSYNC). While there is one log, the caller must
+    /// [lock](Self::lock_keyspace) it.
     pub fn mirroring<R>(&self, f: impl FnOnce(&mut PsyncSource<'_>) -> R) -> R {
         f(&mut self.shared.inner.borrow_mut().keyspace.exclusive().psync_source())
     }
@@ -919,7 +931,8 @@ impl Replica {
         self.shared.inner.borrow().growth.unsaved.time
     }
 
-    /// The latest applied timestamp from before this node started, in Unix milliseconds, or 0 if there is none.
+    /// The latest applied timestamp from before this node started, in Unix milliseconds, or 0 if there is
+    /// none.
     #[must_use]
     pub fn time_before_start(&self) -> u64 {
         self.shared.inner.borrow().time_before_start
@@ -951,7 +964,8 @@ impl Replica {
             let leader = self.shared.inner.borrow().target.leader;
             let asked_on = timeline();
             if let Some(read) = self.shared.consensus.read_index(leader).await {
-                // After a recovery or a takeover, the log may never reach the read index of the earlier timeline.
+                // After a recovery or a takeover, the log may never reach the read index of the earlier
+                // timeline.
                 while applied() < read.index && timeline() == asked_on {
                     self.shared.consensus.pause(Duration::from_millis(1)).await;
                 }
@@ -964,8 +978,8 @@ impl Replica {
         }
     }
 
-    /// Sends a client's Pub/Sub message to the other nodes. It is delivered at most once, and after the earlier writes of its connection
-    /// (R18). The caller delivers it to this node's own clients.
+    /// Sends a client's Pub/Sub message to the other nodes. It is delivered at most once, and after the
+    /// earlier writes of its connection (R18). The caller delivers it to this node's own clients.
     pub fn publish(&self, publication: &Publication) {
         self.shared.consensus.publisher.publish(publication);
     }

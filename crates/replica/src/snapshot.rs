@@ -1,11 +1,13 @@
 //! Snapshot files: the complete state at one log index, in checksummed chunks (R9).
 //!
-//! A file consists of the magic, a chunk of metadata, the data chunks and an empty chunk as the end mark. Each chunk has a length and a
-//! CRC-32C. The file is written under a temporary name and renamed once it is durable, so it appears atomically. The log is fsynced first,
-//! even under `everysec`. Otherwise a power failure could bring back truncated entries that contradict the snapshot.
+//! A file consists of the magic, a chunk of metadata, the data chunks and an empty chunk as the end mark.
+//! Each chunk has a length and a CRC-32C. The file is written under a temporary name and renamed once it is
+//! durable, so it appears atomically. The log is fsynced first, even under `everysec`. Otherwise a power
+//! failure could bring back truncated entries that contradict the snapshot.
 //!
-//! This file writes and manages snapshots. `read` reads and verifies them, `load` builds a keyspace from one, and `transfer` receives one.
-//! `expected` remembers which one must exist, and `pins` which ones are being read.
+//! This file writes and manages snapshots. `read` reads and verifies them, `load` builds a keyspace from one,
+//! and `transfer` receives one. `expected` remembers which one must exist, and `pins` which ones are being
+//! read.
 
 pub(crate) mod divergence_mark;
 mod expected;
@@ -35,20 +37,22 @@ use crate::types::{SnapshotMeta, TypeConfig, WITNESS_LEVEL, term_of};
 pub(crate) use pins::Pin;
 pub(crate) use read::{Reader, Verifier};
 
-/// The first bytes of a snapshot file. The last byte is the format version. It is frozen, because release 9da9938 treats any other value as
-/// damage. Changes go into the data chunks, the first of which has its own format and cluster version.
+/// The first bytes of a snapshot file. The last byte is the format version. It is frozen, because release
+/// 9da9938 treats any other value as damage. Changes go into the data chunks, the first of which has its own
+/// format and cluster version.
 pub(crate) const MAGIC: &[u8; 8] = b"QUORSNP\x01";
 /// The limit on bytes queued for the disk.
 const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
-/// The file is fsynced after this many bytes, so that the log's fsync never waits behind a large backlog. While the log is being written,
-/// the snapshot then pauses for as long as its fsync took.
+/// The file is fsynced after this many bytes, so that the log's fsync never waits behind a large backlog.
+/// While the log is being written, the snapshot then pauses for as long as its fsync took.
 const SYNC_BYTES: u64 = 2 << 20;
 /// The maximum chunk size. A larger length indicates corruption.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 /// How many bytes of a file are read at once.
 pub(crate) const READ_BYTES: usize = 1 << 20;
 
-/// The file that marks a shard's snapshots as wrong. It contains the index at which the digest differed from the majority's.
+/// The file that marks a shard's snapshots as wrong. It contains the index at which the digest differed from
+/// the majority's.
 pub(crate) const DIVERGED_FILE: &str = "diverged";
 /// Exists from the receipt of a snapshot until a comparison has confirmed the contents (R205).
 const COPIED_FILE: &str = ".copied";
@@ -101,8 +105,9 @@ async fn sync_log(log: &Log) -> io::Result<()> {
 }
 
 impl SnapshotStore {
-    /// Opens the directory and removes unfinished files. The directory is then fsynced, because the previous process may have died right
-    /// after a rename, and log compaction will rely on that snapshot. Blocks; call it only at startup.
+    /// Opens the directory and removes unfinished files. The directory is then fsynced, because the previous
+    /// process may have died right after a rename, and log compaction will rely on that snapshot. Blocks;
+    /// call it only at startup.
     pub(crate) fn open(env: &Env, dir: PathBuf, log: Log) -> io::Result<Self> {
         env.disk.create_dir(&dir)?;
         let (unfinished, named): (Vec<_>, Vec<_>) =
@@ -131,7 +136,8 @@ impl SnapshotStore {
         Self { disk_space, ..self }
     }
 
-    /// The newest snapshot. A damaged one is an error, because the log no longer has the entries that it covers.
+    /// The newest snapshot. A damaged one is an error, because the log no longer has the entries that it
+    /// covers.
     pub(crate) fn newest(&self) -> io::Result<Option<(SnapshotMeta, SnapshotFile)>> {
         self.newest_file()?.map(|file| Ok((self.reader(&file)?.meta, file))).transpose()
     }
@@ -162,7 +168,8 @@ impl SnapshotStore {
         !matches!(self.env.disk.len(&self.dir.join(COPIED_FILE)), Ok(None))
     }
 
-    /// Called when a comparison has confirmed the contents at an index. If this fails, the next comparison repeats it.
+    /// Called when a comparison has confirmed the contents at an index. If this fails, the next comparison
+    /// repeats it.
     pub(crate) fn confirm_copy(&self, index: u64) {
         if index > self.received_index.load(Ordering::Relaxed) && self.is_unconfirmed_copy() {
             self.env.disk.submit(
@@ -228,8 +235,9 @@ impl SnapshotStore {
                     |covered| format!("the newest ends with entry {covered}"),
                 );
                 let text = format!(
-                    "a snapshot is missing in {}: the log starts after entry {purged}, and {what}. If this data directory was \
-                     copied or restored, copy the missing files from the original. {REPLACE_NODE_ADVICE}",
+                    "a snapshot is missing in {}: the log starts after entry {purged}, and {what}. If this \
+                     data directory was copied or restored, copy the missing files from the original. \
+                     {REPLACE_NODE_ADVICE}",
                     self.dir.display()
                 );
                 Err(io::Error::new(io::ErrorKind::InvalidData, text))
@@ -238,8 +246,8 @@ impl SnapshotStore {
         }
     }
 
-    /// Removes all but the newest two snapshots. The older of them may still be in transfer to a follower. Otherwise, a disk without room
-    /// keeps only the newest.
+    /// Removes all but the newest two snapshots. The older of them may still be in transfer to a follower.
+    /// Otherwise, a disk without room keeps only the newest.
     pub(crate) fn remove_old(&self) {
         let has_room = !self.disk_space.verdict().drops_older_snapshot;
         self.keep_newest(if has_room || self.delays_compaction() { 2 } else { 1 });
@@ -275,7 +283,8 @@ impl SnapshotStore {
         self.standby_index.store(index.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// The last index that log compaction may purge for the sake of the standby region; the maximum without one.
+    /// The last index that log compaction may purge for the sake of the standby region; the maximum without
+    /// one.
     pub(crate) fn backlog_floor(&self) -> u64 {
         match self.standby_index.load(Ordering::Relaxed) {
             u64::MAX => u64::MAX,
@@ -283,8 +292,8 @@ impl SnapshotStore {
         }
     }
 
-    /// The index of the snapshot to which a takeover would rewind this node: the newest that the standby region has reached, or else the
-    /// oldest that the log continues.
+    /// The index of the snapshot to which a takeover would rewind this node: the newest that the standby
+    /// region has reached, or else the oldest that the log continues.
     fn backlog_base(&self) -> Option<u64> {
         let standby = Some(self.standby_index.load(Ordering::Relaxed)).filter(|index| *index != u64::MAX)?;
         let (names, purged) = (self.env.disk.list(&self.dir).ok()?, self.log.state(ShardId(0)).purged);
@@ -309,8 +318,8 @@ impl SnapshotStore {
         self.sending.load(Ordering::Relaxed) > 0
     }
 
-    /// Whether compaction waits for a transfer, so that the follower can continue with the log. A nearly full disk does not wait, because a
-    /// transfer lasts as long as the follower has no room for it.
+    /// Whether compaction waits for a transfer, so that the follower can continue with the log. A nearly full
+    /// disk does not wait, because a transfer lasts as long as the follower has no room for it.
     pub(crate) fn delays_compaction(&self) -> bool {
         self.is_sending() && self.disk_space.verdict().pressure < DiskPressure::Severe
     }
@@ -356,8 +365,8 @@ impl SnapshotStore {
         writer
     }
 
-    /// Starts receiving a snapshot file from a leader. The bytes are verified as they arrive, and only [`Self::publish`] gives the file its
-    /// final name.
+    /// Starts receiving a snapshot file from a leader. The bytes are verified as they arrive, and only
+    /// [`Self::publish`] gives the file its final name.
     pub(crate) fn receive(&self, meta: &SnapshotMeta) -> (Writer, Verifier) {
         let n = self.unique.fetch_add(1, Ordering::Relaxed);
         // The next startup removes files with this suffix.
@@ -502,8 +511,8 @@ impl Writer {
     /// Makes the file durable and gives it its final name.
     pub(crate) async fn finish(mut self) -> io::Result<SnapshotFile> {
         self.wait_for(vec![Op::Sync { path: self.tmp.clone() }]).await?;
-        // A failed write does not cancel the operations queued after it. So rename the file only once all writes are known to have
-        // succeeded.
+        // A failed write does not cancel the operations queued after it. So rename the file only once all
+        // writes are known to have succeeded.
         self.check()?;
         sync_log(&self.log).await?;
         self.wait_for(vec![

@@ -19,7 +19,8 @@ pub struct SharedTiming {
 }
 
 impl Timing {
-    /// How long a restarted voter must not vote, so that every lease that it has granted with this timing has ended.
+    /// How long a restarted voter must not vote, so that every lease that it has granted with this timing has
+    /// ended.
     pub(crate) fn silence_after_restart(&self) -> Duration {
         self.election.1.mul_f64(1.0 + self.drift)
     }
@@ -80,8 +81,8 @@ impl fmt::Display for SharedTiming {
 pub struct Timing {
     /// The heartbeat interval.
     pub heartbeat: Duration,
-    /// The minimum and maximum election timeout. The maximum is also the leader lease: a follower waits that long without a leader, and
-    /// then a random time in this range, before it campaigns.
+    /// The minimum and maximum election timeout. The maximum is also the leader lease: a follower waits that
+    /// long without a leader, and then a random time in this range, before it campaigns.
     pub election: (Duration, Duration),
     /// The maximum difference between the rates of two clocks, as a fraction (0.01 is 1 %).
     pub drift: f64,
@@ -89,7 +90,8 @@ pub struct Timing {
     pub write_timeout: Duration,
     /// A larger step of the wall clock is logged and ignored (R2).
     pub clock_step_max: Duration,
-    /// Whether the leader serves reads under its leader lease, without a round trip. This requires a clock that never stops (R3).
+    /// Whether the leader serves reads under its leader lease, without a round trip. This requires a clock
+    /// that never stops (R3).
     pub lease_reads: bool,
 }
 

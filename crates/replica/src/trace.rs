@@ -1,7 +1,7 @@
 //! Timings of writes, for distributed tracing.
 //!
-//! Commands go through the log in batches. Each entry identifies its batch, so every node that applies it names it the same way, and no
-//! trace data has to be sent between nodes.
+//! Commands go through the log in batches. Each entry identifies its batch, so every node that applies it
+//! names it the same way, and no trace data has to be sent between nodes.
 
 use std::rc::Rc;
 

@@ -5,13 +5,14 @@ use bytes::BytesMut;
 /// The space reserved for a read, in bytes. At least half of it is always free.
 const READ_BYTES: usize = 16 * 1024;
 
-/// A larger buffer is freed as soon as it is no longer needed, so that one large message does not pin memory on an idle connection.
+/// A larger buffer is freed as soon as it is no longer needed, so that one large message does not pin memory
+/// on an idle connection.
 const RETAINED_BYTES_MAX: usize = 64 * 1024;
 
 /// A byte queue: the network appends at the back, and a decoder consumes from the front.
 ///
-/// Consuming only advances `start`. The unread bytes are moved to the front once at least as many have been consumed. Moving therefore
-/// costs O(1) per byte received, however little the caller consumes at a time.
+/// Consuming only advances `start`. The unread bytes are moved to the front once at least as many have been
+/// consumed. Moving therefore costs O(1) per byte received, however little the caller consumes at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     bytes: BytesMut,
@@ -55,7 +56,8 @@ impl Inbox {
         &mut self.bytes
     }
 
-    /// Reserves `bytes` bytes, plus space for the last read. Without that extra space, the buffer would double just before the end.
+    /// Reserves `bytes` bytes, plus space for the last read. Without that extra space, the buffer would
+    /// double just before the end.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         self.back().reserve(bytes + READ_BYTES);
     }

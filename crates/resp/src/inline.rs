@@ -8,9 +8,9 @@ pub(crate) struct UnbalancedQuotes;
 
 /// Splits the line `bytes[..len]` into words and appends their spans to `words`.
 ///
-/// Quoting follows Redis. Double quotes support `\xHH`, `\n`, `\r`, `\t`, `\b`, `\a`, and `\` before any other character. Single quotes
-/// support only `\'`. A quote may also open in the middle of a word. Words are unescaped in place, which is safe because unescaping never
-/// lengthens them.
+/// Quoting follows Redis. Double quotes support `\xHH`, `\n`, `\r`, `\t`, `\b`, `\a`, and `\` before any
+/// other character. Single quotes support only `\'`. A quote may also open in the middle of a word. Words are
+/// unescaped in place, which is safe because unescaping never lengthens them.
 pub(crate) fn split_words(
     bytes: &mut [u8],
     len: usize,

@@ -1,17 +1,20 @@
 //! The Redis protocol, RESP2 and RESP3: encoding and decoding.
 //!
-//! A server needs two types. [`Decoder`] parses client input into [`Request`]s. A request is a list of byte strings that borrows from the
-//! decoder's buffer, so there is no allocation per command. [`Writer`] appends replies to a byte vector in the [`Protocol`] of the
-//! connection.
+//! A server needs two types. [`Decoder`] parses client input into [`Request`]s. A request is a list of byte
+//! strings that borrows from the decoder's buffer, so there is no allocation per command. [`Writer`] appends
+//! replies to a byte vector in the [`Protocol`] of the connection.
 //!
-//! A client needs the reverse: [`encode_command`] writes a command, and [`ValueDecoder`] parses replies into [`Value`]s.
+//! A client needs the reverse: [`encode_command`] writes a command, and [`ValueDecoder`] parses replies into
+//! [`Value`]s.
 //!
-//! The crate does no I/O. The caller passes bytes to [`Decoder::feed`] or reads directly into [`Decoder::buffer`]. Both decoders are
-//! incremental: a message may arrive in any number of fragments without being parsed twice. Both bound their memory: it follows the bytes
-//! that a peer actually sends, not the lengths that it announces, up to configured limits.
+//! The crate does no I/O. The caller passes bytes to [`Decoder::feed`] or reads directly into
+//! [`Decoder::buffer`]. Both decoders are incremental: a message may arrive in any number of fragments
+//! without being parsed twice. Both bound their memory: it follows the bytes that a peer actually sends, not
+//! the lengths that it announces, up to configured limits.
 //!
-//! The modules are `request`, `split` and `inline` (commands), `reply` (the writer), `value` and `value_decoder` (the client side), `number`
-//! (integers and doubles), `reply_scanner` (the ends of relayed replies) and `inbox` (the input buffer).
+//! The modules are `request`, `split` and `inline` (commands), `reply` (the writer), `value` and
+//! `value_decoder` (the client side), `number` (integers and doubles), `reply_scanner` (the ends of relayed
+//! replies) and `inbox` (the input buffer).
 //!
 //! ```
 //! use quorate_resp::{Decoder, Limits, Protocol, Writer};

@@ -31,8 +31,8 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
 /// Enough for the longest double: a sign, 17 digits, a point, and up to 6 zeros or a 5-character exponent.
 const DOUBLE_TEXT_BYTES_MAX: usize = 32;
 
-/// A double formatted as by Redis 7.2: the shortest digits that parse back to the same number, or `inf`, `-inf` or `nan`. Integers have no
-/// decimal point. Only very large and very small numbers have an exponent.
+/// A double formatted as by Redis 7.2: the shortest digits that parse back to the same number, or `inf`,
+/// `-inf` or `nan`. Integers have no decimal point. Only very large and very small numbers have an exponent.
 #[derive(Clone, Copy)]
 pub struct DoubleText {
     bytes: [u8; DOUBLE_TEXT_BYTES_MAX],
@@ -92,7 +92,8 @@ impl DoubleText {
         self.place_point(&digits[..count], exponent);
     }
 
-    /// Writes `digits` as `d.ddd × 10^exponent`. Uses positional notation if that needs few zeros, and an exponent otherwise.
+    /// Writes `digits` as `d.ddd × 10^exponent`. Uses positional notation if that needs few zeros, and an
+    /// exponent otherwise.
     fn place_point(&mut self, digits: &[u8], exponent: i32) {
         let count = digits.len() as i32;
         let last_place = exponent - (count - 1); // the power of ten of the last digit

@@ -5,8 +5,9 @@ use crate::number::DoubleText;
 
 /// Appends replies to a byte vector, in the protocol of the connection.
 ///
-/// An aggregate starts with its header. After [`array`](Self::array)`(n)` the caller writes *n* values, and after [`map`](Self::map)`(n)`
-/// it writes *n* key-value pairs. As in Redis, RESP3-only types are downgraded to the closest RESP2 type.
+/// An aggregate starts with its header. After [`array`](Self::array)`(n)` the caller writes *n* values, and
+/// after [`map`](Self::map)`(n)` it writes *n* key-value pairs. As in Redis, RESP3-only types are downgraded
+/// to the closest RESP2 type.
 #[derive(Debug)]
 pub struct Writer<'a> {
     buf: &'a mut Vec<u8>,
@@ -35,7 +36,8 @@ impl<'a> Writer<'a> {
         self.buf.extend_from_slice(b"+OK\r\n");
     }
 
-    /// Writes the error `-text`. `text` starts with the error code, as in `ERR syntax error`. CR and LF in it become spaces.
+    /// Writes the error `-text`. `text` starts with the error code, as in `ERR syntax error`. CR and LF in it
+    /// become spaces.
     pub fn error(&mut self, text: &str) {
         self.line(b'-', text);
     }
@@ -91,7 +93,8 @@ impl<'a> Writer<'a> {
         self.aggregate(b'>', len);
     }
 
-    /// Writes the header of `pairs` attributes for the next value. RESP2 has no attributes, so the caller must not write any there.
+    /// Writes the header of `pairs` attributes for the next value. RESP2 has no attributes, so the caller
+    /// must not write any there.
     pub fn attribute(&mut self, pairs: usize) {
         assert!(self.protocol == Protocol::Resp3, "RESP2 cannot carry attributes");
         self.count(b'|', pairs);
@@ -129,7 +132,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes a big number given in decimal. In RESP2 this is a bulk string. In RESP3, CR and LF in it become spaces.
+    /// Writes a big number given in decimal. In RESP2 this is a bulk string. In RESP3, CR and LF in it become
+    /// spaces.
     pub fn big_number(&mut self, decimal: &str) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(decimal.as_bytes()),
@@ -204,7 +208,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// The framing of a bulk string: the type byte, up to 20 digits, two CRLFs, and the format of a verbatim string.
+/// The framing of a bulk string: the type byte, up to 20 digits, two CRLFs, and the format of a verbatim
+/// string.
 const FRAME_BYTES_MAX: usize = 32;
 
 #[cfg(test)]

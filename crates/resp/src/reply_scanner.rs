@@ -2,7 +2,8 @@
 
 use crate::ValueError;
 
-/// An incremental scanner that buffers nothing. Attributes and pushes count as part of the reply that follows them.
+/// An incremental scanner that buffers nothing. Attributes and pushes count as part of the reply that follows
+/// them.
 #[derive(Debug, Default)]
 pub struct ReplyScanner {
     /// The elements of the current reply whose first line is not complete.
@@ -16,7 +17,8 @@ pub struct ReplyScanner {
 }
 
 impl ReplyScanner {
-    /// Scans the next bytes of the stream. If a reply ends in them, returns how many belong to it. The rest must be passed again.
+    /// Scans the next bytes of the stream. If a reply ends in them, returns how many belong to it. The rest
+    /// must be passed again.
     ///
     /// # Errors
     /// If the stream is not RESP. The connection must be closed.

@@ -36,7 +36,8 @@ pub struct Limits {
     pub inline_bytes: usize,
     /// The longest request on the wire, including framing, in bytes. Larger values are clamped to 4 GiB - 1.
     pub query_bytes: usize,
-    /// If false, [`UNAUTHENTICATED_ARGS_MAX`] and [`UNAUTHENTICATED_BULK_BYTES_MAX`] apply in addition to the limits above.
+    /// If false, [`UNAUTHENTICATED_ARGS_MAX`] and [`UNAUTHENTICATED_BULK_BYTES_MAX`] apply in addition to the
+    /// limits above.
     pub authenticated: bool,
 }
 
@@ -88,7 +89,8 @@ impl Limits {
     }
 }
 
-/// A request is malformed or exceeds a limit. The connection must be closed, because the start of the next request is unknown.
+/// A request is malformed or exceeds a limit. The connection must be closed, because the start of the next
+/// request is unknown.
 ///
 /// The text is that of Redis 7.2, without the leading `-ERR `.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -130,7 +132,8 @@ fn on_one_line(byte: u8) -> char {
     if matches!(byte, b'\r' | b'\n') { ' ' } else { char::from(byte) }
 }
 
-/// The byte range of an argument within its request. 32 bits suffice, because a request is shorter than 4 GiB.
+/// The byte range of an argument within its request. 32 bits suffice, because a request is shorter than 4
+/// GiB.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span {
     start: u32,
@@ -245,7 +248,8 @@ enum Progress {
     Bulks { missing: usize, bulk: Option<usize> },
     /// The request is being discarded: `left` more bytes of the current argument, then `missing` arguments.
     Skipping { missing: usize, left: usize },
-    /// The request has been returned to the caller. It is removed from the inbox before the next one is decoded.
+    /// The request has been returned to the caller. It is removed from the inbox before the next one is
+    /// decoded.
     Complete,
 }
 
@@ -269,7 +273,8 @@ pub struct Decoder {
     progress: Progress,
     /// The number of bytes of the current request that have been decoded.
     decoded: usize,
-    /// The number of bytes after `decoded` that are known to contain no line end, and need not be searched again.
+    /// The number of bytes after `decoded` that are known to contain no line end, and need not be searched
+    /// again.
     searched: usize,
     spans: Vec<Span>,
     failed: Option<ProtocolError>,
@@ -298,7 +303,8 @@ impl Decoder {
         decoder
     }
 
-    /// Changes the limits for all input that is not yet decoded, for example after the client has authenticated.
+    /// Changes the limits for all input that is not yet decoded, for example after the client has
+    /// authenticated.
     pub fn set_limits(&mut self, limits: Limits) {
         let query_bytes = limits.query_bytes.min(u32::MAX as usize);
         let inline_bytes = limits.inline_bytes.min(query_bytes);
@@ -334,8 +340,8 @@ impl Decoder {
         }
     }
 
-    /// The known length of the current incomplete request, in bytes: the part received plus the rest of the announced argument. 0 between
-    /// requests.
+    /// The known length of the current incomplete request, in bytes: the part received plus the rest of the
+    /// announced argument. 0 between requests.
     #[must_use]
     pub fn announced_bytes(&self) -> usize {
         match self.progress {
@@ -348,8 +354,8 @@ impl Decoder {
         }
     }
 
-    /// Reserves [`Self::announced_bytes`] in one step. Gradual growth would copy the data and use up to twice the memory. The caller must
-    /// have checked that the memory is available.
+    /// Reserves [`Self::announced_bytes`] in one step. Gradual growth would copy the data and use up to twice
+    /// the memory. The caller must have checked that the memory is available.
     pub fn reserve_announced(&mut self) {
         let missing = self.announced_bytes().saturating_sub(self.inbox.len());
         if missing > 0 {
@@ -369,8 +375,9 @@ impl Decoder {
         Some(name.of(self.inbox.unread()))
     }
 
-    /// Discards the current incomplete request, including the part that has yet to arrive. [`next`](Self::next) continues with the
-    /// following request. Returns false if no multibulk request is in progress.
+    /// Discards the current incomplete request, including the part that has yet to arrive.
+    /// [`next`](Self::next) continues with the following request. Returns false if no multibulk request is in
+    /// progress.
     pub fn skip(&mut self) -> bool {
         let Progress::Bulks { missing, bulk } = self.progress else { return false };
         self.inbox.consume(self.decoded);
@@ -383,8 +390,8 @@ impl Decoder {
         true
     }
 
-    /// The buffered bytes that follow the last returned request, for [`crate::split_request`]. `None` if [`next`](Self::next) has
-    /// started to decode them.
+    /// The buffered bytes that follow the last returned request, for [`crate::split_request`]. `None` if
+    /// [`next`](Self::next) has started to decode them.
     #[must_use]
     pub fn unparsed(&self) -> Option<&[u8]> {
         match self.progress {
@@ -416,8 +423,8 @@ impl Decoder {
         }
     }
 
-    /// Whether the decoder has no buffer. A caller with few bytes should then use [`feed`](Self::feed), and avoid the larger allocation of
-    /// [`buffer`](Self::buffer).
+    /// Whether the decoder has no buffer. A caller with few bytes should then use [`feed`](Self::feed), and
+    /// avoid the larger allocation of [`buffer`](Self::buffer).
     #[must_use]
     pub fn has_no_buffer(&self) -> bool {
         self.inbox.capacity() == 0
@@ -591,8 +598,8 @@ impl Decoder {
 /// Carriage return, line feed.
 pub(crate) const LINE_END_BYTES: usize = 2;
 
-/// Parses `$LEN\r\n` at the start of `bytes`, which is at offset `at` of its request. Returns the announced length and the length of the
-/// header, or `None` if the header is incomplete.
+/// Parses `$LEN\r\n` at the start of `bytes`, which is at offset `at` of its request. Returns the announced
+/// length and the length of the header, or `None` if the header is incomplete.
 #[inline]
 fn bulk_header(
     bytes: &[u8],
@@ -622,8 +629,8 @@ fn bulk_header(
     }
 }
 
-/// The fast path: parses a canonical number of at most 7 digits and its line end. Returns the number and the bytes consumed, or `None` if
-/// the slow path is needed.
+/// The fast path: parses a canonical number of at most 7 digits and its line end. Returns the number and the
+/// bytes consumed, or `None` if the slow path is needed.
 #[inline]
 pub(crate) fn short_number(line: &[u8]) -> Option<(usize, usize)> {
     let mut value = 0;
@@ -644,7 +651,8 @@ pub(crate) struct LineTooLong;
 
 /// The length of the first line of `bytes` without its line end, or `None` if the line is incomplete.
 ///
-/// A line ends with a CR and one more byte. The caller keeps `searched` between calls, so that each byte is searched only once.
+/// A line ends with a CR and one more byte. The caller keeps `searched` between calls, so that each byte is
+/// searched only once.
 pub(crate) fn line_len(
     bytes: &[u8],
     searched: &mut usize,

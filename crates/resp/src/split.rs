@@ -12,12 +12,13 @@ pub enum Split {
     Request(usize),
     /// Nothing, or the start of a request.
     Incomplete,
-    /// Anything else, which is left to a [`Decoder`](crate::Decoder): an inline command, an empty or large request, or an error.
+    /// Anything else, which is left to a [`Decoder`](crate::Decoder): an inline command, an empty or large
+    /// request, or an error.
     Unusual,
 }
 
-/// Parses the array of bulk strings at the start of `bytes`, if it has at most `bytes_max` bytes. It calls `arg` with each argument, even if
-/// the request then turns out to be incomplete.
+/// Parses the array of bulk strings at the start of `bytes`, if it has at most `bytes_max` bytes. It calls
+/// `arg` with each argument, even if the request then turns out to be incomplete.
 #[inline]
 pub fn split_request<'a>(bytes: &'a [u8], bytes_max: usize, mut arg: impl FnMut(&'a [u8])) -> Split {
     let (count, mut at) = match header(b'*', bytes) {

@@ -4,8 +4,8 @@ use crate::{Protocol, Writer};
 
 /// Any RESP2 or RESP3 reply.
 ///
-/// The textual types ([`Simple`](Self::Simple), [`Error`](Self::Error), [`BigNumber`](Self::BigNumber)) are UTF-8. Invalid bytes in them
-/// are replaced with U+FFFD.
+/// The textual types ([`Simple`](Self::Simple), [`Error`](Self::Error), [`BigNumber`](Self::BigNumber)) are
+/// UTF-8. Invalid bytes in them are replaced with U+FFFD.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
     /// A status such as `OK`.

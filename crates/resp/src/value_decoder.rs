@@ -47,7 +47,8 @@ pub enum ValueError {
     /// A double is not a number.
     #[error("not a floating-point number")]
     InvalidDouble,
-    /// A boolean is neither `t` nor `f`, a null is not empty, a big number is not decimal, or a verbatim string has no format.
+    /// A boolean is neither `t` nor `f`, a null is not empty, a big number is not decimal, or a verbatim
+    /// string has no format.
     #[error("malformed reply of type '{}'", char::from(*.0))]
     Malformed(u8),
     /// A line or a string does not end with a carriage return and a line feed.
@@ -90,7 +91,8 @@ enum AggregateKind {
 #[derive(Debug)]
 struct Open {
     kind: AggregateKind,
-    /// The expected number of elements. Keys and values count separately, and the value after attributes counts too.
+    /// The expected number of elements. Keys and values count separately, and the value after attributes
+    /// counts too.
     wanted: usize,
     elements: Vec<Value>,
 }
@@ -209,7 +211,8 @@ impl ValueDecoder {
         Ok(None)
     }
 
-    /// Adds `value` to the innermost open aggregate and closes every aggregate that is complete. Returns the reply once none remains open.
+    /// Adds `value` to the innermost open aggregate and closes every aggregate that is complete. Returns the
+    /// reply once none remains open.
     fn close_full(&mut self, mut value: Value) -> Option<Value> {
         while let Some(mut innermost) = self.open.pop() {
             innermost.elements.push(value);

@@ -51,7 +51,9 @@ fn any_stream() -> impl Strategy<Value = Vec<u8>> {
             encode_command(&mut bytes, &args);
             bytes
         }),
-        3 => "(PING|set k \"a\\\\x41 b\"|get 'k'|  | \"|[a-z'\"\\\\ ]{0,12})(\r\n|\n)".prop_map(String::into_bytes),
+        3 => "(PING|set k \"a\\\\x41 b\"|get 'k'|  | \"|[a-z'\"\\\\ ]{0,12})(\r\n\
+              |\n\
+              )".prop_map(String::into_bytes),
         1 => "\\*-?[0-9]{0,3}\r\n".prop_map(String::into_bytes),
         1 => "\\$-?[0-9]{0,3}\r\n".prop_map(String::into_bytes),
         1 => "[*$][0-9]{30,50}".prop_map(String::into_bytes),

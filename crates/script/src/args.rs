@@ -1,13 +1,14 @@
 //! Argument handling for the Rust functions that Lua calls.
 //!
-//! `mlua` uses one reference slot for each argument, and panics when it runs out. Lua lets a script pass more arguments than there are
-//! slots, so the count is checked before the arguments are converted.
+//! `mlua` uses one reference slot for each argument, and panics when it runs out. Lua lets a script pass more
+//! arguments than there are slots, so the count is checked before the arguments are converted.
 
 use mlua::{Error, FromLua, Function, IntoLua, IntoLuaMulti, Lua, MultiValue, Value, Variadic};
 
 use super::errors::TOO_MANY_ARGUMENTS;
 
-/// The stack slots that must remain free. Lua's stack limit is 8,000 values, so a Rust function gets at most 7,100 arguments.
+/// The stack slots that must remain free. Lua's stack limit is 8,000 values, so a Rust function gets at most
+/// 7,100 arguments.
 const STACK_RESERVE: usize = 900;
 
 /// A no-op function, called to test how much stack is left.
@@ -70,7 +71,8 @@ impl FromLua for Next {
     }
 }
 
-/// A value whose conversion always fails. Passing it makes `mlua` check for stack space without pushing anything.
+/// A value whose conversion always fails. Passing it makes `mlua` check for stack space without pushing
+/// anything.
 #[derive(Clone, Copy)]
 struct Unconvertible;
 

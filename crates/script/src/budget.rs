@@ -14,7 +14,8 @@ use super::{
 const TOO_LONG: &str = "ERR the script was ended: it took more steps than a script may take";
 
 /// [`TOO_LONG`] from cluster version 9 on.
-const BEYOND_STEPS_MAX: &str = "ERR the script was ended: it took more steps than a script may take (script-steps-max). Its earlier writes stay.";
+const BEYOND_STEPS_MAX: &str = "ERR the script was ended: it took more steps than a script may take \
+     (script-steps-max). Its earlier writes stay.";
 
 /// The error for exceeding the budget while a function library is being loaded.
 const LOAD_TOO_LONG: &str = "ERR FUNCTION LOAD timeout";
@@ -22,11 +23,13 @@ const LOAD_TOO_LONG: &str = "ERR FUNCTION LOAD timeout";
 /// The maximum nesting depth of Rust functions that call back into Lua.
 const NESTED_MAX: u64 = 50;
 
-/// Under a memory limit, `mlua` protects each string, table and store that it makes with two closures, which become this much garbage.
+/// Under a memory limit, `mlua` protects each string, table and store that it makes with two closures, which
+/// become this much garbage.
 const PROTECTION_BYTES: usize = 80;
 
-/// The most garbage of that kind that a dedicated interpreter may have beyond the shared one. With [`UNPROTECTED_WORDS_MAX`] and the limit of
-/// the shared interpreter, it stays below the smallest limit of a dedicated one.
+/// The most garbage of that kind that a dedicated interpreter may have beyond the shared one. With
+/// [`UNPROTECTED_WORDS_MAX`] and the limit of the shared interpreter, it stays below the smallest limit of a
+/// dedicated one.
 const UNPROTECTED_BYTES_MAX: usize = 20 << 20;
 
 /// The same for the keys and arguments of a run. Each is a string and a store.
@@ -52,7 +55,8 @@ pub struct SharedState {
     budget: Cell<u64>,
     /// Steps spent in this run.
     spent: Cell<u64>,
-    /// The part of `spent` that only a dedicated interpreter charges. Whether a run needs one can differ between nodes.
+    /// The part of `spent` that only a dedicated interpreter charges. Whether a run needs one can differ
+    /// between nodes.
     spent_dedicated: Cell<u64>,
     /// Whether this is the shared interpreter, which a run can outgrow.
     can_outgrow: bool,
@@ -61,7 +65,8 @@ pub struct SharedState {
     /// The number of active Rust functions that call back into the script.
     nested: Cell<u64>,
     pub(super) collector: super::collector::Collector,
-    /// The operations that the shared interpreter has made without protection, since the last garbage collection of the run.
+    /// The operations that the shared interpreter has made without protection, since the last garbage
+    /// collection of the run.
     pub(super) unprotected: Cell<usize>,
     /// The main thread of the interpreter, if that has fast paths.
     pub(super) main_thread: Cell<Option<NonNull<mlua::lua_State>>>,
@@ -69,7 +74,8 @@ pub struct SharedState {
     pub(super) unfinished: RefCell<Option<Unfinished>>,
     /// The RESP version of the replies that the script receives (`redis.setresp`).
     pub resp: Cell<u8>,
-    /// Set during `redis.acl_check_cmd`: the command is only checked against the caller's ACL permissions, not executed.
+    /// Set during `redis.acl_check_cmd`: the command is only checked against the caller's ACL permissions,
+    /// not executed.
     pub is_acl_check: Cell<bool>,
     /// Whether a function library is being loaded.
     pub(crate) loading: Cell<bool>,
@@ -161,7 +167,8 @@ impl SharedState {
         if spent > budget { budget } else { spent - self.spent_dedicated.get() }
     }
 
-    /// Enters a nesting level before a Rust function calls back into the script. `None` if the depth limit is reached.
+    /// Enters a nesting level before a Rust function calls back into the script. `None` if the depth limit is
+    /// reached.
     pub(super) fn nest(&self) -> Option<NestingGuard<'_>> {
         let is_free = self.nested.get() < NESTED_MAX;
         is_free.then(|| {
@@ -185,19 +192,22 @@ impl SharedState {
         self.run_id.get()
     }
 
-    /// Marks the run for a retry in a dedicated interpreter, which aborts it at its next charge. Has no effect in a dedicated interpreter.
+    /// Marks the run for a retry in a dedicated interpreter, which aborts it at its next charge. Has no
+    /// effect in a dedicated interpreter.
     pub fn outgrow(&self) {
         self.outgrown.set(self.can_outgrow);
     }
 
-    /// Whether this is the shared interpreter, and the cluster version requires that a run ends there exactly as in a dedicated one. Only
-    /// then has it fast paths: at the released versions, each kind keeps its peculiarities.
+    /// Whether this is the shared interpreter, and the cluster version requires that a run ends there exactly
+    /// as in a dedicated one. Only then has it fast paths: at the released versions, each kind keeps its
+    /// peculiarities.
     #[inline]
     pub(super) fn mirrors_dedicated(&self) -> bool {
         self.can_outgrow && self.level.charges_commands
     }
 
-    /// Counts operations that would have left garbage in a dedicated interpreter. The run moves there before that could reach its limit.
+    /// Counts operations that would have left garbage in a dedicated interpreter. The run moves there before
+    /// that could reach its limit.
     #[inline]
     pub(super) fn count_unprotected(&self, operations: usize) {
         self.unprotected.update(|count| count + operations);

@@ -1,7 +1,8 @@
 //! The commands that a script calls, and their recorded replies.
 //!
-//! A run that outgrows the shared interpreter is repeated in a dedicated one (see [`super::Interpreter::run`]). The commands that it has
-//! called have already taken effect. The second run therefore gets their recorded replies, and they are not executed again.
+//! A run that outgrows the shared interpreter is repeated in a dedicated one (see
+//! [`super::Interpreter::run`]). The commands that it has called have already taken effect. The second run
+//! therefore gets their recorded replies, and they are not executed again.
 
 use mlua::Lua;
 use quorate_inject::{Bug, is_injected};
@@ -9,7 +10,8 @@ use scoped_tls_hkt::{ReborrowMut, scoped_thread_local};
 
 use super::{budget::SharedState, vm::MemoryLimit};
 
-/// The limit on recorded replies, in bytes. A run that exceeds it moves to a dedicated interpreter, which records none.
+/// The limit on recorded replies, in bytes. A run that exceeds it moves to a dedicated interpreter, which
+/// records none.
 const RECORDED_BYTES_MAX: usize = 16 << 20;
 
 /// The overhead counted for each recorded reply.
@@ -24,7 +26,8 @@ pub(crate) type Call<'a> = dyn FnMut(&[&[u8]], &SharedState, &mut Vec<u8>) + 'a;
 /// Starts the placeholder of an oversized reply. No RESP type has this byte.
 const OVERSIZED: u8 = 0;
 
-/// Appends the placeholder of a reply of `bytes` bytes that was not built. The script is charged for them, and gets an error.
+/// Appends the placeholder of a reply of `bytes` bytes that was not built. The script is charged for them,
+/// and gets an error.
 pub fn put_oversized_reply(out: &mut Vec<u8>, bytes: usize) {
     out.push(OVERSIZED);
     out.extend(bytes.to_le_bytes());
@@ -38,8 +41,8 @@ pub(super) fn oversized_len(reply: &[u8]) -> Option<usize> {
 }
 
 scoped_thread_local!(
-    /// The current run of this thread. The interpreter's long-lived callbacks find it here, because creating new callbacks for each run
-    /// would dominate the time of a short script.
+    /// The current run of this thread. The interpreter's long-lived callbacks find it here, because creating
+    /// new callbacks for each run would dominate the time of a short script.
     static mut RUNNING: for<'a> Running<'a>
 );
 
@@ -120,7 +123,8 @@ impl Replies {
         &self.bytes[self.ends.iter().nth_back(1).map_or(0, |end| *end)..]
     }
 
-    /// Returns the reply to the next command: the recorded one during a replay, and otherwise the result of `call`.
+    /// Returns the reply to the next command: the recorded one during a replay, and otherwise the result of
+    /// `call`.
     pub(super) fn next(&mut self, args: &[&[u8]], shared: &SharedState, call: &mut Call<'_>) -> &[u8] {
         match &mut self.replay_index {
             None => {

@@ -1,4 +1,5 @@
-//! Garbage collection during a run. Weak tables expose collections, so they must happen at the same step on every node.
+//! Garbage collection during a run. Weak tables expose collections, so they must happen at the same step on
+//! every node.
 
 use std::cell::Cell;
 
@@ -9,7 +10,8 @@ use super::{budget::SharedState, fast_path::has_met_weak_table, vm::MemoryLimit}
 /// The number of steps between two garbage collections.
 const COLLECT_STEPS: u64 = 2_000_000;
 
-/// Above this much memory, a dedicated interpreter turns on automatic garbage collection, and the run pays for its collections.
+/// Above this much memory, a dedicated interpreter turns on automatic garbage collection, and the run pays
+/// for its collections.
 pub(super) const LARGE_RUN_BYTES: usize = 64 << 20;
 
 /// One step of a collection traverses this many bytes of live memory.
@@ -49,7 +51,8 @@ pub(super) fn collect_if_due(lua: &Lua, shared: &SharedState, limit: MemoryLimit
         due_at.set(shared.spent() + COLLECT_STEPS);
         collect(lua, limit)?;
         shared.unprotected.set(0);
-        // A weak table shows which dead values were still on the stack, and that differs between the two kinds of interpreter.
+        // A weak table shows which dead values were still on the stack, and that differs between the two
+        // kinds of interpreter.
         if has_met_weak_table(shared) {
             shared.outgrow();
             shared.charge(0)?;
@@ -81,7 +84,8 @@ pub(super) fn collect(lua: &Lua, limit: MemoryLimit) -> mlua::Result<()> {
     lua.set_memory_limit(0)?;
     let collected = lua.gc_collect();
     limit.set(lua)?;
-    // A full collection restarts the automatic collector. Its timing depends on memory usage, which differs between nodes.
+    // A full collection restarts the automatic collector. Its timing depends on memory usage, which differs
+    // between nodes.
     lua.gc_stop();
     collected
 }

@@ -144,7 +144,8 @@ pub(super) fn error_here(lua: &Lua, text: &str) -> Error {
     Error::RuntimeError(format!("{}{text}", location.unwrap_or_default()))
 }
 
-/// The location of the caller of a library function. `None` if the caller is not script code, as in `pcall(cjson.decode, 'x')`.
+/// The location of the caller of a library function. `None` if the caller is not script code, as in
+/// `pcall(cjson.decode, 'x')`.
 fn caller(lua: &Lua) -> Option<(String, i64)> {
     (1..200).find_map(|level| {
         let frame = lua.inspect_stack(level, |frame| {

@@ -1,12 +1,15 @@
-//! Fast paths of the shared interpreter for `redis.call`, `cmsgpack.unpack` and the start of a run. They work on Lua's stack directly.
+//! Fast paths of the shared interpreter for `redis.call`, `cmsgpack.unpack` and the start of a run. They work
+//! on Lua's stack directly.
 //!
-//! `mlua` allocates a reference for each string and table, and protects each allocation with a Lua call. That costs more than most commands.
-//! A fast path handles only the common case, and hands any other to the general function, which raises all errors. It builds each table by
-//! the same operations and charges the same steps, so a script cannot tell which of them has run (R13). The fast paths exist from cluster
-//! version 9 on.
+//! `mlua` allocates a reference for each string and table, and protects each allocation with a Lua call. That
+//! costs more than most commands. A fast path handles only the common case, and hands any other to the
+//! general function, which raises all errors. It builds each table by the same operations and charges the
+//! same steps, so a script cannot tell which of them has run (R13). The fast paths exist from cluster version
+//! 9 on.
 //!
-//! A Lua error is a `longjmp`, which must not leave a Rust frame that has destructors. The code here causes none: it lifts the memory limit
-//! before it allocates, the collector is stopped, and it calls neither metamethods nor the instruction hook.
+//! A Lua error is a `longjmp`, which must not leave a Rust frame that has destructors. The code here causes
+//! none: it lifts the memory limit before it allocates, the collector is stopped, and it calls neither
+//! metamethods nor the instruction hook.
 
 #![allow(unsafe_code, reason = "it uses Lua's C API")]
 
@@ -33,7 +36,8 @@ pub(super) use self::entry::MainThread;
 const WORDS_MAX: c_int = 256;
 /// The largest reply or MessagePack value, in bytes.
 const INPUT_BYTES_MAX: usize = 1 << 20;
-/// The deepest nesting of tables. Each level takes two of the 20 stack slots that Lua guarantees to a C function.
+/// The deepest nesting of tables. Each level takes two of the 20 stack slots that Lua guarantees to a C
+/// function.
 const DEPTH_MAX: usize = 8;
 
 // See vendor/lua-src/lua-5.1.5/lguard.h.
@@ -65,7 +69,8 @@ pub(super) fn has_met_weak_table(shared: &SharedState) -> bool {
     shared.main_thread.get().is_some_and(|state| unsafe { lua_metweak(state.as_ptr()) != 0 })
 }
 
-/// Lets the next run nest its calls as deeply as in a new interpreter. After a stack overflow, Lua would allow more (R13).
+/// Lets the next run nest its calls as deeply as in a new interpreter. After a stack overflow, Lua would
+/// allow more (R13).
 pub(super) fn forget_stack_overflow(lua: &Lua, shared: &SharedState) -> mlua::Result<()> {
     // SAFETY: no script is running, so the C function only shrinks an allocation, which cannot fail.
     unsafe {
@@ -95,8 +100,9 @@ pub(super) fn unpack(lua: &Lua, general: Function) -> mlua::Result<Function> {
     in_front_of(lua, general, entry)
 }
 
-/// A closure of `entry`. Its upvalues are the one upvalue of `general`, and then `general`. The C function of `general` can therefore run in
-/// the frame of this closure, and error locations and nesting limits stay the same.
+/// A closure of `entry`. Its upvalues are the one upvalue of `general`, and then `general`. The C function of
+/// `general` can therefore run in the frame of this closure, and error locations and nesting limits stay the
+/// same.
 fn in_front_of(lua: &Lua, general: Function, entry: lua_CFunction) -> mlua::Result<Function> {
     // SAFETY: `general` is on top of the stack, and `exec_raw` catches errors.
     let closure: Option<Function> = unsafe {
@@ -125,7 +131,8 @@ unsafe fn try_or_fall_back(
     state: *mut lua_State,
     attempt: impl FnOnce(&Stack, Running<'_>) -> Option<()>,
 ) -> c_int {
-    // SAFETY: the caller guarantees the upvalues. If the general function raises an error, no value with a destructor is alive here.
+    // SAFETY: the caller guarantees the upvalues. If the general function raises an error, no value with a
+    // destructor is alive here.
     unsafe {
         let stack = Stack::of(state);
         // Close to a nesting limit, the calls that `mlua` makes can fail.
@@ -198,7 +205,8 @@ fn try_unpack(stack: &Stack, Running { lua, shared, limit, .. }: Running<'_>) ->
     (tokens.0.is_empty() && !limit.is_exceeded(lua) && shared.try_charge(steps)).then_some(())
 }
 
-/// The stack of a thread, with the number of values that were on it at first. Pushing a string or a table requires that the memory limit is lifted.
+/// The stack of a thread, with the number of values that were on it at first. Pushing a string or a table
+/// requires that the memory limit is lifted.
 struct Stack {
     state: *mut lua_State,
     arguments: c_int,
@@ -269,7 +277,8 @@ impl Stack {
         unsafe { ffi::lua_rawset(self.state, -3) }
     }
 
-    /// Pushes the reply at the start of `rest`, and skips it. `None` for an error and for the types that only RESP3 has.
+    /// Pushes the reply at the start of `rest`, and skips it. `None` for an error and for the types that only
+    /// RESP3 has.
     fn push_reply(&self, rest: &mut &[u8], resp3: bool, depth: usize) -> Option<()> {
         let end = rest.iter().position(|byte| *byte == b'\r')?;
         let (kind, line) = rest[..end].split_first()?;
@@ -304,7 +313,8 @@ impl Stack {
         Some(())
     }
 
-    /// Pushes the next MessagePack value, and returns its first token. `values` counts it and all that it contains.
+    /// Pushes the next MessagePack value, and returns its first token. `values` counts it and all that it
+    /// contains.
     fn push_unpacked<'a>(
         &self,
         tokens: &mut Tokens<'a>,

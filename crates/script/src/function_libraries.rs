@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use crate::{FunctionInfo, Library};
 
-/// The memory of a library without its texts and functions. Most of it is the first node of its map of functions.
+/// The memory of a library without its texts and functions. Most of it is the first node of its map of
+/// functions.
 const LIBRARY_BYTES: usize = 1024;
 /// The memory of a function in its library and in the index, without its texts.
 const FUNCTION_BYTES: usize = 256;

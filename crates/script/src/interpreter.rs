@@ -1,4 +1,5 @@
-//! Script execution. A run starts in the shared interpreter, and is repeated in a dedicated one if it outgrows that.
+//! Script execution. A run starts in the shared interpreter, and is repeated in a dedicated one if it
+//! outgrows that.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -121,7 +122,8 @@ impl Interpreter {
         }
     }
 
-    /// Runs a script or a function, and passes its result to `finish`. Its `redis.log` output is appended to `lines`.
+    /// Runs a script or a function, and passes its result to `finish`. Its `redis.log` output is appended to
+    /// `lines`.
     ///
     /// # Errors
     /// The compiler's message.
@@ -143,7 +145,8 @@ impl Interpreter {
         Ok(())
     }
 
-    /// Loads a library and returns the functions that it registers. `steps` gets the steps that this has taken.
+    /// Loads a library and returns the functions that it registers. `steps` gets the steps that this has
+    /// taken.
     ///
     /// # Errors
     /// The outer error is the compiler's message. The inner error is raised by the library.
@@ -223,8 +226,9 @@ mod tests {
 
     const ENTRIES: usize = 5000;
 
-    /// Runs a script with the smallest memory limit, and returns whether it succeeded and the number of its commands. `entries` is a command
-    /// with a reply like that of XRANGE. The shared interpreter already holds a script of `held_bytes`.
+    /// Runs a script with the smallest memory limit, and returns whether it succeeded and the number of its
+    /// commands. `entries` is a command with a reply like that of XRANGE. The shared interpreter already
+    /// holds a script of `held_bytes`.
     fn run(source: &str, steps: u64, held_bytes: usize) -> (bool, usize) {
         fn code(text: &str) -> Code<'_> {
             Code { sha: Sha::of(text.as_bytes()), text: text.as_bytes(), is_library: false }

@@ -1,8 +1,9 @@
 //! Deterministic Lua scripts and functions (R13).
 //!
-//! Source code is replicated state: scripts are stored by SHA-1, and function libraries by name. Compiled code and the interpreter are
-//! local to a node. Every replica executes a script at its position in the log. All get the same effects and the same reply, because a
-//! script can observe only the state and its arguments.
+//! Source code is replicated state: scripts are stored by SHA-1, and function libraries by name. Compiled
+//! code and the interpreter are local to a node. Every replica executes a script at its position in the log.
+//! All get the same effects and the same reply, because a script can observe only the state and its
+//! arguments.
 //!
 //! | module | contents |
 //! |---|---|
@@ -60,7 +61,8 @@ pub use self::{
     vm::RunOptions,
 };
 
-/// The number of scripts from EVAL that are cached for EVALSHA, with LRU eviction. Scripts from SCRIPT LOAD are never evicted.
+/// The number of scripts from EVAL that are cached for EVALSHA, with LRU eviction. Scripts from SCRIPT LOAD
+/// are never evicted.
 const EVALUATED_MAX: usize = 500;
 
 /// The size of the cache that maps recent script texts to their SHA-1.
@@ -168,7 +170,8 @@ impl Scripts {
         self.has_cached_search || self.libraries.any_names_search()
     }
 
-    /// Adds a script to the cache. With `loaded`, it stays until SCRIPT FLUSH. Returns whether the cache changed.
+    /// Adds a script to the cache. With `loaded`, it stays until SCRIPT FLUSH. Returns whether the cache
+    /// changed.
     pub fn remember(&mut self, sha: Sha, code: &[u8], loaded: bool) -> bool {
         if let Some(source) = self.sources.get(&sha) {
             let changes = loaded && !source.loaded;
@@ -308,15 +311,16 @@ impl Scripts {
         self.evaluated.clear();
     }
 
-    /// All sources with their `loaded` flag, for a snapshot. The scripts from EVAL come last, in eviction order.
+    /// All sources with their `loaded` flag, for a snapshot. The scripts from EVAL come last, in eviction
+    /// order.
     pub fn all_sources(&self) -> impl Iterator<Item = (bool, &[u8])> {
         let loaded = self.sources.values().filter(|source| source.loaded);
         let evaluated = self.evaluated.iter().map(|sha| &self.sources[sha]);
         loaded.chain(evaluated).map(|source| (source.loaded, &source.code[..]))
     }
 
-    /// The SHA-1 of a script, and whether the script is cached, which implies that it compiles. Recently used sources are compared first,
-    /// because that is faster than hashing.
+    /// The SHA-1 of a script, and whether the script is cached, which implies that it compiles. Recently used
+    /// sources are compared first, because that is faster than hashing.
     pub fn look_up(&mut self, code: &[u8]) -> (Sha, bool) {
         if let Some(place) = self.recent.iter().position(|(_, known)| **known == *code) {
             self.recent[..=place].rotate_right(1);
@@ -337,7 +341,8 @@ impl Scripts {
         self.recent.iter().find(|(_, known)| **known == *code).map_or_else(|| Sha::of(code), |(sha, _)| *sha)
     }
 
-    /// Whether a script is a quarter of the way to its eviction, so that its next use should be [noted](Self::note_use).
+    /// Whether a script is a quarter of the way to its eviction, so that its next use should be
+    /// [noted](Self::note_use).
     pub fn is_aging(&self, sha: &Sha) -> bool {
         self.sources.get(sha).is_some_and(|source| !source.loaded)
             && !self.evaluated.iter().rev().take(EVALUATED_MAX / 4).any(|other| other == sha)
@@ -365,7 +370,8 @@ impl Scripts {
         }
     }
 
-    /// The steps of the script or function that has just run, or 0 if they were taken already. They are the same on every node.
+    /// The steps of the script or function that has just run, or 0 if they were taken already. They are the
+    /// same on every node.
     pub fn take_steps(&mut self) -> u64 {
         std::mem::take(self.steps.get_mut())
     }

@@ -1,5 +1,5 @@
-//! The Lua libraries for scripts: `cjson`, `cmsgpack`, `bit`, `struct` (module `structs`), and the pattern functions of `string` (modules
-//! `strings` and `pattern`).
+//! The Lua libraries for scripts: `cjson`, `cmsgpack`, `bit`, `struct` (module `structs`), and the pattern
+//! functions of `string` (modules `strings` and `pattern`).
 //!
 //! Each library charges the script's budget in proportion to its work (R13).
 

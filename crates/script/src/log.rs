@@ -1,5 +1,5 @@
-//! The output of `redis.log`. It is not replicated state. Only the node whose client waits for the reply buffers the lines, until the code
-//! that applies entries collects them.
+//! The output of `redis.log`. It is not replicated state. Only the node whose client waits for the reply
+//! buffers the lines, until the code that applies entries collects them.
 
 /// The maximum length of a line, in bytes.
 const LINE_BYTES_MAX: usize = 1024;

@@ -1,7 +1,7 @@
 //! Deterministic replacements for functions of Lua's `math` library.
 //!
-//! Functions whose results vary between platforms are implemented in software (R12). `math.random` is seeded from the command, so it is the
-//! same on every replica. A script can also set its own seed.
+//! Functions whose results vary between platforms are implemented in software (R12). `math.random` is seeded
+//! from the command, so it is the same on every replica. A script can also set its own seed.
 
 use std::rc::Rc;
 

@@ -1,8 +1,9 @@
 //! A thread-local pool of idle interpreters.
 //!
-//! An interpreter stays on the thread that created it, because it shares state with its callbacks through `Rc`. Atomic reference counts
-//! would dominate the time of a short script. A `Scripts` value may move between threads, and then uses a different interpreter. Scripts
-//! cannot observe this, because a run sees nothing of earlier runs.
+//! An interpreter stays on the thread that created it, because it shares state with its callbacks through
+//! `Rc`. Atomic reference counts would dominate the time of a short script. A `Scripts` value may move
+//! between threads, and then uses a different interpreter. Scripts cannot observe this, because a run sees
+//! nothing of earlier runs.
 
 use std::cell::RefCell;
 use std::sync::atomic::AtomicU64;
@@ -10,7 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crate::Interpreter;
 
-/// The maximum number of idle interpreters per thread, one per [`InterpreterSlot`]. The one that has been idle longest is evicted.
+/// The maximum number of idle interpreters per thread, one per [`InterpreterSlot`]. The one that has been
+/// idle longest is evicted.
 const WAITING_MAX: usize = 32;
 
 thread_local! {

@@ -1,7 +1,7 @@
 //! A deterministic `pow` for Lua's `^` operator (R12).
 //!
-//! The C library's `pow` can differ in the last digit between platforms, and even between CPUs. Lua cannot override the operator, but it
-//! calls `pow` by name. This binary therefore defines that symbol itself.
+//! The C library's `pow` can differ in the last digit between platforms, and even between CPUs. Lua cannot
+//! override the operator, but it calls `pow` by name. This binary therefore defines that symbol itself.
 
 /// Replaces C's `pow` for the whole binary, with the same result on every machine.
 #[allow(

@@ -34,7 +34,8 @@ pub struct RegisteredFunction {
     pub callback: Function,
 }
 
-/// The fixed cost of a command call in steps. The sizes of its arguments and its reply are charged in addition.
+/// The fixed cost of a command call in steps. The sizes of its arguments and its reply are charged in
+/// addition.
 const CALL_STEPS: u64 = 500;
 
 /// The flags that a script or a function can declare.
@@ -100,8 +101,8 @@ impl<'a> Word<'a> {
 const NO_WORDS: &str = "ERR Please specify at least one argument for this redis lib call";
 const BAD_WORD: &str = "ERR Lua redis lib command arguments must be strings or integers";
 
-/// Adds `call`, `pcall` and `acl_check_cmd`. Scripts call these Rust functions directly, without a Lua wrapper, so that an error reports
-/// the caller's line even in a tail call.
+/// Adds `call`, `pcall` and `acl_check_cmd`. Scripts call these Rust functions directly, without a Lua
+/// wrapper, so that an error reports the caller's line even in a tail call.
 fn add_calls(lua: &Lua, redis: &Table, shared: &Rc<SharedState>, limit: MemoryLimit) -> mlua::Result<()> {
     for (name, protected) in [("call", false), ("pcall", true)] {
         let state = shared.clone();
@@ -119,8 +120,8 @@ fn add_calls(lua: &Lua, redis: &Table, shared: &Rc<SharedState>, limit: MemoryLi
                 if shared.mirrors_dedicated() { fast_path::call(lua, general) } else { Ok(general) }
             })
         } else {
-            // The count check allocates Lua memory. A dedicated interpreter must use the same memory on every node, so it checks on every
-            // call.
+            // The count check allocates Lua memory. A dedicated interpreter must use the same memory on every
+            // node, so it checks on every call.
             lua.create_function(move |lua, (First(first), rest): (First, MultiValue)| {
                 call(lua, protected, [&first].into_iter().chain(&rest), &state, limit)
             })
@@ -289,7 +290,8 @@ fn log(args: &MultiValue, shared: &SharedState) -> mlua::Result<()> {
     Ok(())
 }
 
-/// `redis.set_repl`: only validates its argument. The Raft log holds the script invocation, whatever the script asks to replicate.
+/// `redis.set_repl`: only validates its argument. The Raft log holds the script invocation, whatever the
+/// script asks to replicate.
 fn set_repl(_: &Lua, args: MultiValue) -> mlua::Result<()> {
     if args.len() != 1 {
         return Err(CallError::raise("ERR redis.set_repl() requires one argument.".to_owned()));
@@ -303,7 +305,8 @@ fn set_repl(_: &Lua, args: MultiValue) -> mlua::Result<()> {
     }
 }
 
-/// `redis.acl_check_cmd`: whether the script's user may execute the given command. The internal reply is 1 or 0.
+/// `redis.acl_check_cmd`: whether the script's user may execute the given command. The internal reply is 1
+/// or 0.
 fn acl_check_cmd(args: &MultiValue, shared: &SharedState) -> mlua::Result<bool> {
     let words: Option<SmallVec<Word<'_>, 8>> = args.iter().map(|value| Word::of(value, shared)).collect();
     let words = words.ok_or_else(|| CallError::raise(BAD_WORD.to_owned()))?;
@@ -365,7 +368,8 @@ fn register(args: MultiValue, shared: &SharedState) -> mlua::Result<()> {
         }
         (Some(_), None, None) => {
             return raise(
-                "calling redis.register_function with a single argument is only applicable to Lua table (representing named arguments).",
+                "calling redis.register_function with a single argument is only applicable to Lua table \
+                 (representing named arguments).",
             );
         }
         _ => return raise("wrong number of arguments to redis.register_function"),
@@ -373,7 +377,8 @@ fn register(args: MultiValue, shared: &SharedState) -> mlua::Result<()> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     if function.name.is_empty() || !function.name.chars().all(is_name) {
         return raise(
-            "Library names can only contain letters, numbers, or underscores(_) and must be at least one character long",
+            "Library names can only contain letters, numbers, or underscores(_) and must be at least one \
+             character long",
         );
     }
     let mut registered = shared.registered.borrow_mut();

@@ -9,7 +9,8 @@ use sha1::{Digest, Sha1};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Sha([u8; 20]);
 
-/// The order of the bytes. Each run of a script looks its digest up several times, so this avoids a call of `memcmp`.
+/// The order of the bytes. Each run of a script looks its digest up several times, so this avoids a call of
+/// `memcmp`.
 impl Ord for Sha {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {

@@ -1,16 +1,18 @@
 //! The sandboxed Lua state. To each run it appears as if it were new.
 //!
-//! `prelude.lua` hides other runs, memory usage, addresses and the clock from scripts. This module meters their work: a hook counts
-//! instructions, and library functions call `charge`. A script that exceeds its budget therefore stops at the same instruction on every
-//! node (R13).
+//! `prelude.lua` hides other runs, memory usage, addresses and the clock from scripts. This module meters
+//! their work: a hook counts instructions, and library functions call `charge`. A script that exceeds its
+//! budget therefore stops at the same instruction on every node (R13).
 //!
-//! Memory is harder to limit deterministically, because the usage of an interpreter depends on everything that has run in it. There are
-//! therefore two kinds of interpreter. The *shared* one serves all runs and has a small limit. A run that outgrows it is discarded and
-//! repeated in a fresh, *dedicated* interpreter, where memory usage is the same on every node at each step. Only there can a run hit the
-//! cluster's memory limit for scripts.
+//! Memory is harder to limit deterministically, because the usage of an interpreter depends on everything
+//! that has run in it. There are therefore two kinds of interpreter. The *shared* one serves all runs and has
+//! a small limit. A run that outgrows it is discarded and repeated in a fresh, *dedicated* interpreter, where
+//! memory usage is the same on every node at each step. Only there can a run hit the cluster's memory limit
+//! for scripts.
 //!
-//! Each Lua value that Rust holds uses one of a few thousand `mlua` reference slots, and `mlua` panics when they run out. Collections are
-//! therefore processed one element at a time, and the prelude bounds the arguments of all Rust functions.
+//! Each Lua value that Rust holds uses one of a few thousand `mlua` reference slots, and `mlua` panics when
+//! they run out. Collections are therefore processed one element at a time, and the prelude bounds the
+//! arguments of all Rust functions.
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
@@ -46,12 +48,13 @@ pub(super) const LOAD_STEPS_MAX: u64 = 50_000_000;
 
 /// The memory limit of the shared interpreter, in bytes.
 ///
-/// Where a run outgrows it differs between nodes. So a dedicated interpreter must repeat the run that far without any difference. It behaves
-/// differently from [`LARGE_RUN_BYTES`] on, which is also its smallest limit, and it needs a little more memory for the same run.
+/// Where a run outgrows it differs between nodes. So a dedicated interpreter must repeat the run that far
+/// without any difference. It behaves differently from [`LARGE_RUN_BYTES`] on, which is also its smallest
+/// limit, and it needs a little more memory for the same run.
 const SHARED_BYTES_MAX: usize = LARGE_RUN_BYTES / 2;
 
-/// Garbage left by earlier runs is collected once it exceeds both this size and half of the live memory. That is small enough to stay in
-/// the CPU cache, and large enough to keep collections cheap.
+/// Garbage left by earlier runs is collected once it exceeds both this size and half of the live memory. That
+/// is small enough to stay in the CPU cache, and large enough to keep collections cheap.
 const GARBAGE_BYTES_MIN: usize = 256 << 10;
 
 /// The seed and the limits of a run.
@@ -76,8 +79,8 @@ pub(super) enum Work<'a> {
     Library,
 }
 
-/// Receives the result of a run: a value and whether the script selected RESP3, or an error. If it rejects the value, it is called again
-/// with the resulting error.
+/// Receives the result of a run: a value and whether the script selected RESP3, or an error. If it rejects
+/// the value, it is called again with the resulting error.
 pub(crate) type Finish<'a> = dyn FnMut(Result<(ScriptValue<'_>, bool), ScriptError>) -> mlua::Result<()> + 'a;
 
 /// The reason why compilation failed.
@@ -125,8 +128,9 @@ impl MemoryLimit {
         lua.set_memory_limit(self.bytes).map(drop)
     }
 
-    /// Disables the limit of the shared interpreter while Rust code uses it. With a limit, `mlua` protects every operation against
-    /// allocation failure, which dominates the time of a short run. Any excess is detected as soon as Lua resumes.
+    /// Disables the limit of the shared interpreter while Rust code uses it. With a limit, `mlua` protects
+    /// every operation against allocation failure, which dominates the time of a short run. Any excess is
+    /// detected as soon as Lua resumes.
     pub(super) fn lift(self, lua: &Lua) -> mlua::Result<()> {
         if self.is_shared {
             lua.set_memory_limit(0)?;
@@ -134,7 +138,8 @@ impl MemoryLimit {
         Ok(())
     }
 
-    /// Whether Rust code has allocated beyond the limit while it was lifted. Lua would notice that only when it next allocates.
+    /// Whether Rust code has allocated beyond the limit while it was lifted. Lua would notice that only when
+    /// it next allocates.
     pub(super) fn is_exceeded(self, lua: &Lua) -> bool {
         lua.used_memory() > self.bytes
     }
@@ -176,7 +181,8 @@ impl EntryPoints {
         })
     }
 
-    /// Calls `code` with its keys and arguments. The memory limit is enabled once they have been passed to Lua.
+    /// Calls `code` with its keys and arguments. The memory limit is enabled once they have been passed to
+    /// Lua.
     fn call(
         &self,
         (lua, limit): (&Lua, MemoryLimit),
@@ -338,7 +344,8 @@ impl Vm {
         })
     }
 
-    /// Runs compiled code. Returns false if the run has outgrown this interpreter and must be repeated in a dedicated one.
+    /// Runs compiled code. Returns false if the run has outgrown this interpreter and must be repeated in a
+    /// dedicated one.
     pub(super) fn run(
         &mut self,
         code: &Function,
@@ -401,8 +408,8 @@ impl Vm {
         )
     }
 
-    /// Calls a library function. The library is loaded once for all its functions, and again only after a call has modified its state.
-    /// Loading is not charged to any call, because not every node has to do it.
+    /// Calls a library function. The library is loaded once for all its functions, and again only after a
+    /// call has modified its state. Loading is not charged to any call, because not every node has to do it.
     fn call_loaded(
         &mut self,
         code: &Function,
@@ -610,11 +617,12 @@ mod tests {
         (counts.0.get(), counts.1.get().expect("the script has run"))
     }
 
-    /// The prelude's instructions count towards the budget, so their number must be the same in every release.
+    /// The prelude's instructions count towards the budget, so their number must be the same in every
+    /// release.
     #[test]
     fn the_prelude_takes_the_same_steps_in_every_release() {
-        // The numbers of keys and arguments, then the instructions before a script and before a function: at the newest cluster version,
-        // and at version 5.
+        // The numbers of keys and arguments, then the instructions before a script and before a function: at
+        // the newest cluster version, and at version 5.
         let known = [
             (0, 0, [26, 32], [26, 29]),
             (0, 3, [26, 32], [26, 29]),

@@ -1,7 +1,7 @@
 //! Reads the fields of a document, and decides whether an index takes it.
 //!
-//! The decision is a function of the definition, the document and `search-document-max`, so it is the same on all nodes (R209). It is made
-//! before the index changes, so a refusal or a panic leaves nothing to undo.
+//! The decision is a function of the definition, the document and `search-document-max`, so it is the same on
+//! all nodes (R209). It is made before the index changes, so a refusal or a panic leaves nothing to undo.
 
 use std::pin::pin;
 
@@ -38,7 +38,8 @@ pub(crate) struct Refusal {
 pub(crate) struct Admitted<'a> {
     /// The values of each field of the definition.
     pub(crate) fields: SmallVec<Values<'a>, 8>,
-    /// An upper bound on the size of its distinct words, if its texts are so long that their length gives no useful one.
+    /// An upper bound on the size of its distinct words, if its texts are so long that their length gives no
+    /// useful one.
     pub(crate) word_bytes: Option<usize>,
 }
 
@@ -105,7 +106,8 @@ impl<'s> Admission<'s> {
             fields.push(values);
         }
 
-        // Counting words takes about as long as indexing them, so it is left to the few documents that could exceed the limit.
+        // Counting words takes about as long as indexing them, so it is left to the few documents that could
+        // exceed the limit.
         let most_bytes =
             self.indexed_texts(&fields).map(|(field, texts)| self.most_word_bytes(field, texts)).sum();
         if self.size.has_room(most_bytes) {
@@ -137,7 +139,8 @@ impl<'s> Admission<'s> {
         }
     }
 
-    /// An upper bound on the size of the words of some texts. Each word but the last takes at least one byte and a separator.
+    /// An upper bound on the size of the words of some texts. Each word but the last takes at least one byte
+    /// and a separator.
     fn most_word_bytes(&self, field: usize, texts: &[&[u8]]) -> usize {
         texts.iter().map(|text| text.len() / 2 + 1).sum::<usize>() * self.bytes_per_word(field)
     }
@@ -173,7 +176,8 @@ impl<'s> Admission<'s> {
         most_bytes
     }
 
-    /// Adds the distinct words of a field to the size, and returns their part. It stops at the limit, which thus bounds its own memory.
+    /// Adds the distinct words of a field to the size, and returns their part. It stops at the limit, which
+    /// thus bounds its own memory.
     async fn add_distinct_words(&mut self, field: usize, texts: &[&[u8]]) -> Result<usize> {
         let schema = self.schema;
         let bytes_per_word = self.bytes_per_word(field);

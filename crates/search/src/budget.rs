@@ -1,4 +1,5 @@
-//! Divides long work into steps (R20). Such work is an `async` function that waits for nothing but its [`Budget`]. Each poll is one step.
+//! Divides long work into steps (R20). Such work is an `async` function that waits for nothing but its
+//! [`Budget`]. Each poll is one step.
 
 use std::cell::Cell;
 use std::cmp::Ordering;

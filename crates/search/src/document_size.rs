@@ -1,7 +1,8 @@
 //! The size of a document in an index, and its limit.
 //!
-//! The size bounds the memory and the time that the document takes. It is the sum over all fields of the bytes of their values, the steps
-//! of their JSON paths, and a fixed amount for each entry. It depends only on the definition and the contents, so all nodes get the same.
+//! The size bounds the memory and the time that the document takes. It is the sum over all fields of the
+//! bytes of their values, the steps of their JSON paths, and a fixed amount for each entry. It depends only
+//! on the definition and the contents, so all nodes get the same.
 
 use std::cell::Cell;
 
@@ -70,6 +71,7 @@ impl<'a> DocumentSize<'a> {
 #[cold]
 fn too_large(bytes_max: usize) -> CommandError {
     CommandError::new(format!(
-        "ERR the document is too large for this index: it needs more than search-document-max, which is {bytes_max} bytes"
+        "ERR the document is too large for this index: it needs more than search-document-max, which is \
+         {bytes_max} bytes"
     ))
 }

@@ -1,8 +1,8 @@
 //! Secondary indexes, text search and vector search over hashes and JSON documents.
 //!
-//! An [`Index`] is derived state of one node. The node gives it the current value of each key that has changed, and the index keeps a
-//! copy-on-write clone. A query sees exactly the updates that were queued before it, and never reads the keyspace. Both run in
-//! [steps](budget), so apply continues meanwhile.
+//! An [`Index`] is derived state of one node. The node gives it the current value of each key that has
+//! changed, and the index keeps a copy-on-write clone. A query sees exactly the updates that were queued
+//! before it, and never reads the keyspace. Both run in [steps](budget), so apply continues meanwhile.
 //!
 //! | module | contents |
 //! |---|---|

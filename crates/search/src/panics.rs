@@ -1,4 +1,5 @@
-//! Catches the panics that concern one word, one document or one query. None of them has changed an index, so the index stays in use.
+//! Catches the panics that concern one word, one document or one query. None of them has changed an index, so
+//! the index stays in use.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -12,7 +13,8 @@ thread_local! {
     static IS_EXPECTED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a panic on this thread is a known defect of a library, and has no consequence. A panic hook must neither report it nor abort.
+/// Whether a panic on this thread is a known defect of a library, and has no consequence. A panic hook must
+/// neither report it nor abort.
 #[must_use]
 pub fn is_panic_expected() -> bool {
     IS_EXPECTED.get()
@@ -27,8 +29,8 @@ pub(crate) fn catch_expected<T>(call: impl FnOnce() -> T) -> Option<T> {
     result.ok()
 }
 
-/// Runs work that only reads an index or a document. Returns `None` if it panics. Builds with debug assertions pass the panic on, so that
-/// tests fail.
+/// Runs work that only reads an index or a document. Returns `None` if it panics. Builds with debug
+/// assertions pass the panic on, so that tests fail.
 pub(crate) fn catch<F: Future>(mut work: Pin<&mut F>) -> impl Future<Output = Option<F::Output>> {
     poll_fn(move |cx| match catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(cx))) {
         Ok(poll) => poll.map(Some),

@@ -1,4 +1,5 @@
-//! The queue of an index. Updates and queries take effect in the order of their arrival, and consecutive queries run concurrently.
+//! The queue of an index. Updates and queries take effect in the order of their arrival, and consecutive
+//! queries run concurrently.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -29,10 +30,12 @@ const BATCH_BYTES: usize = 128 << 10;
 const UPDATE_BYTES: usize = 192;
 
 const FAILED: CommandError = CommandError::fixed(
-    "LOADING the index has failed on this node and will be rebuilt. The keys are not affected, and the server's log has the details",
+    "LOADING the index has failed on this node and will be rebuilt. The keys are not affected, and the \
+     server's log has the details",
 );
 const QUERY_PANICKED: CommandError = CommandError::fixed(
-    "ERR internal error: the query was stopped. The keys and the index are not affected, and the server's log has the details",
+    "ERR internal error: the query was stopped. The keys and the index are not affected, and the server's \
+     log has the details",
 );
 
 type Work<T> = Pin<Box<dyn Future<Output = T>>>;
@@ -72,7 +75,8 @@ impl Load {
 
 type Updates = BTreeMap<(u64, SmallBytes), Update>;
 
-/// Takes the updates from the hash `next_hash` on, and advances that. It wraps around, so that constant writes starve no key.
+/// Takes the updates from the hash `next_hash` on, and advances that. It wraps around, so that constant
+/// writes starve no key.
 fn take_batch(updates: &mut Updates, next_hash: &mut u64) -> Vec<((u64, SmallBytes), Update)> {
     let is_at_end = updates.last_key_value().is_none_or(|((hash, _), _)| hash < next_hash);
     let start = (if is_at_end { 0 } else { *next_hash }, SmallBytes::new(b""));
@@ -233,20 +237,23 @@ impl Index {
         &self.schema
     }
 
-    /// Sets `search-document-max`. Returns false if that could affect a document which the index has seen. It must then be rebuilt.
+    /// Sets `search-document-max`. Returns false if that could affect a document which the index has seen. It
+    /// must then be rebuilt.
     #[must_use]
     pub fn set_document_max(&self, bytes: usize) -> bool {
         self.schema.size_limit.change(bytes)
     }
 
-    /// The memory of a queued document that an index shares with no other: its key, and its value if that is a small hash.
+    /// The memory of a queued document that an index shares with no other: its key, and its value if that is
+    /// a small hash.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "indexes are node-local")]
     pub fn copied_bytes(key: &[u8], value: &Value) -> usize {
         key.len().min(KEY_BYTES_MAX + 1) + owned_bytes(value)
     }
 
-    /// Queues the current value of a key that the definition covers. `hash` is [that of the key](EncodingRules::hash).
+    /// Queues the current value of a key that the definition covers. `hash` is [that of the
+    /// key](EncodingRules::hash).
     pub fn update(&self, hash: u64, key: &[u8], value: Option<&Value>) {
         self.replace(hash, key, value, 0);
     }
@@ -285,7 +292,8 @@ impl Index {
             let bytes = match &queue.state {
                 _ if old_bytes > 0 => old_bytes,
                 State::Idle(contents) => contents.get(hash, key).map_or(0, value_bytes),
-                // The key may never have reached the index. Too high a guess would keep the leader from evicting.
+                // The key may never have reached the index. Too high a guess would keep the leader from
+                // evicting.
                 _ if replaced.is_some() || queue.queued.updates >= queue.statistics.documents => 0,
                 _ => queue.typical_bytes,
             };
@@ -332,7 +340,8 @@ impl Index {
         self.queue.borrow().items.iter().any(Item::is_live_query)
     }
 
-    /// An estimate of the memory that the backlog will free. A closed index counts as a whole until it is freed.
+    /// An estimate of the memory that the backlog will free. A closed index counts as a whole until it is
+    /// freed.
     #[must_use]
     pub fn retained_bytes(&self) -> usize {
         let queue = self.queue.borrow();

@@ -1,7 +1,8 @@
-//! The plain evaluator: it tests a query on every document, and sorts all matches. It shares only the reading of fields, patterns and
-//! distances with the index, and defines what the index must return.
+//! The plain evaluator: it tests a query on every document, and sorts all matches. It shares only the reading
+//! of fields, patterns and distances with the index, and defines what the index must return.
 //!
-//! Scores have the same bits as those of the index if sums of the fields' weights are exact, as they are for 0.5, 1 and 2.
+//! Scores have the same bits as those of the index if sums of the fields' weights are exact, as they are for
+//! 0.5, 1 and 2.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -171,7 +172,8 @@ impl<'a> Document<'a> {
         })
     }
 
-    /// What counts for the score, with its weight: a term, or `None` for another condition within `Optional` or `Weighted`.
+    /// What counts for the score, with its weight: a term, or `None` for another condition within `Optional`
+    /// or `Weighted`.
     fn scored<'q>(&self, condition: &'q Condition, boost: Option<f64>) -> Vec<(f64, Option<&'q Term>)> {
         let weight = boost.unwrap_or(1.0);
         match condition {

@@ -26,10 +26,12 @@ use crate::{CommandError, Result, panics};
 pub(crate) const VALUES_MAX: usize = 1_000_000;
 /// The most vectors in one field of a document. They are indexed in one step.
 const VECTORS_MAX: usize = 65_536;
-/// The limit for the JSON path of a field. Every node evaluates it after each write, so its work must follow the size of the document.
+/// The limit for the JSON path of a field. Every node evaluates it after each write, so its work must follow
+/// the size of the document.
 const PATH_STEPS: usize = 16_384;
 const PATH_STEPS_PER_BYTE: usize = 32;
-/// The most matches of a JSON path, including nulls. They take 16 bytes each, and a path may match a value many times.
+/// The most matches of a JSON path, including nulls. They take 16 bytes each, and a path may match a value
+/// many times.
 pub(crate) const MATCHES_MAX: usize = 1 << 21;
 /// A longer word is its own stem.
 const STEMMED_BYTES_MAX: usize = 128;
@@ -264,7 +266,8 @@ impl Schema {
         }
     }
 
-    /// The words of one value of a text field, without stop words unless one is the whole value. With `INDEXEMPTY`, an empty text is a word.
+    /// The words of one value of a text field, without stop words unless one is the whole value. With
+    /// `INDEXEMPTY`, an empty text is a word.
     pub fn words<'a>(&self, field: usize, text: &'a [u8]) -> impl Iterator<Item = Cow<'a, [u8]>> {
         let empty = (text.is_empty() && self.definition.fields[field].indexes_empty).then_some(text.into());
         text::split(text).filter(|word| word.len() == text.len() || !self.is_stop_word(word)).chain(empty)
@@ -342,7 +345,8 @@ impl Schema {
         })
     }
 
-    /// A hash field, or the matches of a path with arrays replaced by their elements. `None` if the field is missing.
+    /// A hash field, or the matches of a path with arrays replaced by their elements. `None` if the field is
+    /// missing.
     fn scalars<'a>(
         &self,
         identifier: &[u8],
@@ -374,7 +378,8 @@ impl Schema {
         self.scalars(identifier, value, &mut DocumentSize::default()).ok()??.first().copied()
     }
 
-    /// Whether sorting, grouping and comparisons ignore the case of a field. As in Redis, `SORTABLE` without `UNF` has that effect.
+    /// Whether sorting, grouping and comparisons ignore the case of a field. As in Redis, `SORTABLE` without
+    /// `UNF` has that effect.
     pub(crate) fn ignores_case(&self, field: usize) -> bool {
         let field = &self.definition.fields[field];
         match field.kind {

@@ -38,7 +38,8 @@ pub enum Output {
     Cursor(Cursor),
 }
 
-/// A parsed command. The constructors take the arguments after the name of the index, and fail if those are invalid.
+/// A parsed command. The constructors take the arguments after the name of the index, and fail if those are
+/// invalid.
 pub struct Request(Kind);
 
 enum Kind {

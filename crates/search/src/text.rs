@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use rust_stemmers::{Algorithm, Stemmer};
 
 /// The stop words of an index without `STOPWORDS`.
-pub(crate) const STOP_WORDS: &str = "a an and are as at be but by for if in into is it no not of on or such that the their then there these \
-                                     they this to was will with";
+pub(crate) const STOP_WORDS: &str = "a an and are as at be but by for if in into is it no not of on or such \
+     that the their then there these they this to was will with";
 
 /// Whether a byte ends a word, unless a backslash precedes it.
 #[must_use]

@@ -1,4 +1,5 @@
-//! Counts the memory that queries hold on a node. Eviction cannot free it, so it does not count towards `maxmemory`.
+//! Counts the memory that queries hold on a node. Eviction cannot free it, so it does not count towards
+//! `maxmemory`.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -141,7 +141,8 @@ fn bad_pipelines_are_refused() {
 
 #[test]
 fn no_function_panics_on_any_type() {
-    let names = "exists case abs upper strlen startswith contains substr format split timefmt parsetime day month year geodistance matched_terms";
+    let names = "exists case abs upper strlen startswith contains substr format split timefmt parsetime day \
+                 month year geodistance matched_terms";
     let values = [
         "NULL",
         "0/0",
@@ -246,7 +247,8 @@ fn a_cursor_serves_both_protocols_and_ignores_later_writes() {
     assert_eq!(show(&cursor.page(None, 7, Protocol::Resp2)), "[[:4 [sea [north]]] :7]");
     assert_eq!(
         show(&cursor.page(None, 7, Protocol::Resp3)),
-        "[{attributes=[] format=STRING results=[{extra_attributes={sea=[north]} values=[]}] total_results=:4 warning=[]} :7]"
+        "[{attributes=[] format=STRING results=[{extra_attributes={sea=[north]} values=[]}] total_results=:4 \
+         warning=[]} :7]"
     );
     assert_eq!(show(&cursor.page(Some(2), 7, Protocol::Resp2)), "[[:4 [sea [med]] [sea nil]] :0]");
     rivers.check("AGGREGATE", "thames WITHCURSOR => [[:0] :0]");

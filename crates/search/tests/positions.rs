@@ -1,4 +1,5 @@
-//! Phrases and scores against the plain evaluator, on texts that are long enough to fill the blocks of positions.
+//! Phrases and scores against the plain evaluator, on texts that are long enough to fill the blocks of
+//! positions.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use quorate_search::query::{Order, Scorer};
 
 use crate::support::{Database, Rows, hash, steps};
 
-const DEFINITION: &str = "i ON JSON SCHEMA $[0] AS a TEXT NOSTEM $.n AS n NUMERIC $[1] AS b TEXT NOSTEM INDEXEMPTY $[2] AS c TEXT NOSTEM";
+const DEFINITION: &str = "i ON JSON SCHEMA $[0] AS a TEXT NOSTEM $.n AS n NUMERIC $[1] AS b TEXT NOSTEM \
+     INDEXEMPTY $[2] AS c TEXT NOSTEM";
 
 /// `x` is half of all words, `w0` to `w7` are common, and the others are rare.
 fn word(random: &mut Rng) -> String {
@@ -43,7 +45,8 @@ fn query(random: &mut Rng) -> String {
     format!("({field}({parts}))=>{{$slop: {slop}; $inorder: {}}}", random.bool())
 }
 
-/// Adds, replaces and removes the values of random fields. Returns the number of queries that match some but not all documents.
+/// Adds, replaces and removes the values of random fields. Returns the number of queries that match some but
+/// not all documents.
 fn compare(seed: u64) -> Result<usize, String> {
     let mut random = Rng::with_seed(seed);
     let mut database = Database::new(DEFINITION);

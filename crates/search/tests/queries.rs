@@ -1,4 +1,5 @@
-//! What query strings mean. Each line of a table has a query, its options after ` / `, and after ` -> ` its keys or a part of its error.
+//! What query strings mean. Each line of a table has a query, its options after ` / `, and after ` -> ` its
+//! keys or a part of its error.
 
 use quorate_data::types::json::Document;
 use quorate_data::value::Value;
@@ -9,8 +10,9 @@ use crate::support::{Database, Rows, blob, hash};
 
 fn database() -> Database {
     let mut database = Database::new(
-        "i SCHEMA name TEXT note TEXT NOSTEM INDEXEMPTY tag TAG id TAG CASESENSITIVE INDEXEMPTY INDEXMISSING n NUMERIC at GEO \
-         a.b TAG hidden TEXT SORTABLE NOINDEX v VECTOR HNSW 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2",
+        "i SCHEMA name TEXT note TEXT NOSTEM INDEXEMPTY tag TAG id TAG CASESENSITIVE INDEXEMPTY INDEXMISSING \
+         n NUMERIC at GEO a.b TAG hidden TEXT SORTABLE NOINDEX v VECTOR HNSW 6 TYPE FLOAT32 DIM 2 \
+         DISTANCE_METRIC L2",
     );
     let documents = [
         r"name=red river boats;note=built 1999;tag=to be,ann+1@example.org;id=7f3e-00A1;n=-1.5;at=2.35,48.85;hidden=red",

@@ -8,8 +8,8 @@
 //! | `process` | allocator, logging, signals, panics and resource limits |
 //! | `subcommands` | `status`, `check`, `upgrade`, `region`, `replay` and `proxy` |
 //!
-//! The other subcommands are in `quorate_local` (`dev`, `demo`), `quorate_torture`, `quorate_backup` (`backup`, `restore`, `recover`),
-//! `quorate_transfer` (`import`, `export`, `compare`) and `quorate_tls`.
+//! The other subcommands are in `quorate_local` (`dev`, `demo`), `quorate_torture`, `quorate_backup`
+//! (`backup`, `restore`, `recover`), `quorate_transfer` (`import`, `export`, `compare`) and `quorate_tls`.
 
 mod cli;
 mod node;
@@ -147,7 +147,8 @@ fn is_caused_by<E: std::error::Error + 'static>(error: &anyhow::Error) -> bool {
     io.and_then(std::io::Error::get_ref).is_some_and(|inner| inner.is::<E>())
 }
 
-/// Runs the node on a thread whose stack is large enough for every command. The main thread's stack size depends on `ulimit -s`.
+/// Runs the node on a thread whose stack is large enough for every command. The main thread's stack size
+/// depends on `ulimit -s`.
 #[allow(clippy::disallowed_methods, reason = "the server binary creates the threads")]
 fn run_with_large_stack(run: impl FnOnce() -> anyhow::Result<()> + Send) -> anyhow::Result<()> {
     std::thread::scope(|scope| {

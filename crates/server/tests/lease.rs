@@ -1,8 +1,9 @@
-//! Leader leases with real processes (R3). A restarted voter has forgotten its promise to the leader, so it does not vote until that
-//! promise must have expired. A leader that serves reads under its lease therefore never returns stale data.
+//! Leader leases with real processes (R3). A restarted voter has forgotten its promise to the leader, so it
+//! does not vote until that promise must have expired. A leader that serves reads under its lease therefore
+//! never returns stale data.
 //!
-//! Each round runs the same race through a network that can be partitioned. Elections take seconds, so that a busy host does not decide the
-//! outcome.
+//! Each round runs the same race through a network that can be partitioned. Elections take seconds, so that a
+//! busy host does not decide the outcome.
 //!
 //! ```text
 //!   time / TERM   0                 1.4               2                2.3          2.5               3
@@ -11,9 +12,9 @@
 //!   third         isolated                            campaigns                                       campaigns again
 //! ```
 //!
-//! With the guard, no other node becomes leader before 2.5, when the lease has expired. Without it (the bug `VoteAfterRestart`, which
-//! builds of the whole workspace can inject), the third node leads from 2 on. It then accepts a write while the old leader still serves
-//! reads.
+//! With the guard, no other node becomes leader before 2.5, when the lease has expired. Without it (the bug
+//! `VoteAfterRestart`, which builds of the whole workspace can inject), the third node leads from 2 on. It
+//! then accepts a write while the old leader still serves reads.
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,
@@ -40,8 +41,8 @@ const GUARD: &str = "VoteAfterRestart";
 /// The timeout of every step, generous for a busy host.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The maximum election timeout, for which a voter keeps its promise. The minimum is only slightly shorter, so that the time of an election
-/// is predictable.
+/// The maximum election timeout, for which a voter keeps its promise. The minimum is only slightly shorter,
+/// so that the time of an election is predictable.
 const TERM: Duration = Duration::from_secs(5);
 const PARAMETERS: [&str; 6] = [
     "election-timeout-max=5000",
@@ -55,7 +56,8 @@ const PARAMETERS: [&str; 6] = [
 ];
 /// When the leader is cut off from the voter, counted from its partition from the third node.
 const LOSES_VOTER: f64 = 1.4;
-/// By this time the third node has campaigned during the lease and could have been elected. The old leader's replies matter from then on.
+/// By this time the third node has campaigned during the lease and could have been elected. The old leader's
+/// replies matter from then on.
 const HAS_CAMPAIGNED: f64 = 2.1;
 /// How long the voter refuses to vote after a start: 1 + the clock drift.
 const SILENCE: f64 = 1.05;
@@ -204,7 +206,8 @@ impl Cluster {
         ];
         args.extend(PARAMETERS.map(|pair| format!("--set={pair}")));
         if id > 1 {
-            // This also goes through the proxy, because a node without a leader searches for members at its `--join` addresses.
+            // This also goes through the proxy, because a node without a leader searches for members at its
+            // `--join` addresses.
             args.push(format!("--join={}", host(port + 11)));
             let secret = self.dir.path().join("node-1").join("cluster-secret");
             args.push(format!("--cluster-secret-file={}", secret.display()));
@@ -293,7 +296,8 @@ impl Round {
         self.reads.iter().filter(old).collect()
     }
 
-    /// Whether the old leader still served reads after the third node had campaigned. Only then could an election have made them stale.
+    /// Whether the old leader still served reads after the third node had campaigned. Only then could an
+    /// election have made them stale.
     fn counts(&self) -> bool {
         self.reads.iter().any(|seen| seen.end > at(HAS_CAMPAIGNED) && matches!(seen.value, Value::Bulk(_)))
     }
@@ -382,8 +386,8 @@ fn a_voter_that_restarts_within_the_lease_makes_no_read_stale() {
 fn without_the_guard_a_read_is_stale() {
     if !quorate_inject::BY_ENVIRONMENT {
         eprintln!(
-            "LEFT OUT: this build cannot inject bugs, so nothing shows that the race can be lost. `make unit-extended` \
-             builds one that can."
+            "LEFT OUT: this build cannot inject bugs, so nothing shows that the race can be lost. `make \
+             unit-extended` builds one that can."
         );
         let required = std::env::var_os("QUORATE_TEST_INJECTION").is_some();
         assert!(!required, "QUORATE_TEST_INJECTION is set, but this build cannot inject bugs");

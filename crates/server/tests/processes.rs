@@ -294,7 +294,8 @@ fn a_command_line_that_makes_no_sense_is_refused() {
     assert_eq!(output.status.code(), Some(2));
 }
 
-/// An entry that crashes the process also crashes every restart. The node logs its index, and `quorate recover` can drop it.
+/// An entry that crashes the process also crashes every restart. The node logs its index, and
+/// `quorate recover` can drop it.
 #[test]
 fn an_entry_that_crashes_the_process_is_logged() {
     if !quorate_inject::BY_ENVIRONMENT {
@@ -351,7 +352,8 @@ fn an_entry_that_crashes_the_process_is_logged() {
     assert_eq!(call(addr, &["EXISTS", "bad"]), Some(Value::Int(0)));
 }
 
-/// A command that panics gets an error reply. The node keeps running, also when it replays that command after a restart.
+/// A command that panics gets an error reply. The node keeps running, also when it replays that command after
+/// a restart.
 #[test]
 fn a_panic_in_a_command_is_answered_logged_and_counted() {
     if !quorate_inject::BY_ENVIRONMENT {

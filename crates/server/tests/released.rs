@@ -1,5 +1,5 @@
-//! Replays logs that released versions wrote. The digests of all effects and replies must equal those that the released binary computed
-//! (R85). `tests/golden/make.py` generated the data directories.
+//! Replays logs that released versions wrote. The digests of all effects and replies must equal those that
+//! the released binary computed (R85). `tests/golden/make.py` generated the data directories.
 
 #![allow(clippy::disallowed_methods, reason = "a test, not a node: nothing here is simulated")]
 

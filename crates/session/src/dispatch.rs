@@ -1,4 +1,5 @@
-//! Command dispatch: checks a command, and routes it to a shard, to a cross-shard transaction or to a session handler.
+//! Command dispatch: checks a command, and routes it to a shard, to a cross-shard transaction or to a session
+//! handler.
 //!
 //! | module | contents |
 //! |---|---|
@@ -77,20 +78,22 @@ pub(crate) enum Dispatch {
     WhenResumed,
     /// Dispatch it again when all subscriptions of the connection have been removed.
     WhenUnsubscribed,
-    /// The command runs asynchronously, and the next one waits for it. No other command of the connection is in flight.
+    /// The command runs asynchronously, and the next one waits for it. No other command of the connection is
+    /// in flight.
     Async(Pin<Box<dyn Future<Output = ()>>>),
 }
 
 pub(crate) const NOAUTH: CommandError = CommandError::fixed("NOAUTH Authentication required.");
 pub(crate) const LOADING: CommandError = CommandError::fixed(
-    "LOADING this node has not caught up with the cluster since it was started: QUORATE STATUS shows how far it is. \
-     Nothing was applied",
+    "LOADING this node has not caught up with the cluster since it was started: QUORATE STATUS shows how far \
+     it is. Nothing was applied",
 );
 pub(crate) const LACKS_KEYS: CommandError = CommandError::fixed(
     "LOADING this cluster waits for the keys of its restore: load the file of --keys-to. Nothing was applied",
 );
 pub(crate) const WITNESS: CommandError = CommandError::fixed(
-    "CLUSTERDOWN WITNESS the command was not applied: this node holds no data. QUORATE NODE LIST names the others",
+    "CLUSTERDOWN WITNESS the command was not applied: this node holds no data. QUORATE NODE LIST names the \
+     others",
 );
 /// The flags of commands that access data, which a MONITOR connection may not send.
 const DATA: Flags = Flags::WRITE.union(Flags::READONLY).union(Flags::MAY_REPLICATE);
@@ -132,7 +135,8 @@ pub(crate) struct State {
     inline_bytes: Cell<usize>,
     /// The command being dispatched. A refusal counts in its statistics.
     dispatching: Option<&'static Command>,
-    /// The command that the session itself is executing. It is counted when its reply is written. Empty arguments stand for its name.
+    /// The command that the session itself is executing. It is counted when its reply is written. Empty
+    /// arguments stand for its name.
     current: Option<(&'static Command, Vec<Vec<u8>>)>,
 }
 
@@ -288,13 +292,15 @@ impl State {
             self.end_caching(command);
             self.feed_monitors(command, args);
         } else {
-            // The command has not started. CLIENT LIST must not show it as blocked, because CLIENT UNBLOCK could not end it.
+            // The command has not started. CLIENT LIST must not show it as blocked, because CLIENT UNBLOCK
+            // could not end it.
             self.connection.last_command.set(before);
         }
         dispatched
     }
 
-    /// Refuses a command if the node is not ready or is a witness, or if the client is unauthenticated, in subscriber mode or not admitted.
+    /// Refuses a command if the node is not ready or is a witness, or if the client is unauthenticated, in
+    /// subscriber mode or not admitted.
     fn check_client(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
         let c = &self.connection;
         c.last_command.set(command.name);
@@ -317,8 +323,8 @@ impl State {
         if c.is_resp2_subscriber() && !command.has(Props::WHILE_SUBSCRIBED) {
             let name = command.name;
             return Some(self.refuse(&CommandError::new(format!(
-                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this \
-                 context"
+                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET \
+                 are allowed in this context"
             ))));
         }
         let route = if self.queue.is_some() { Route::Transaction } else { Route::Direct };
@@ -328,7 +334,8 @@ impl State {
         })
     }
 
-    /// Until the node has caught up it serves only status commands, and only to clients that the cached users permit.
+    /// Until the node has caught up it serves only status commands, and only to clients that the cached users
+    /// permit.
     fn check_while_loading(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
         if command.flags.contains(Flags::NO_AUTH) {
             return None;
@@ -361,8 +368,8 @@ impl State {
         let writes = command.flags.contains(Flags::WRITE)
             || command.control == Control::Exec && self.queue.as_ref().is_some_and(|queue| queue.writes);
         let runs = || command.writing_script().is_some();
-        // A script without declared flags may run as long as it only reads. Apply refuses its writes, but does not know the memory of a
-        // checkpoint.
+        // A script without declared flags may run as long as it only reads. Apply refuses its writes, but
+        // does not know the memory of a checkpoint.
         let may_write = || {
             self.may_change(command, args)
                 && (!self.runs_script_without_flags(command, args) || self.node.checkpoint_percent() >= 100)
@@ -461,9 +468,10 @@ impl State {
         dispatched
     }
 
-    /// Whether other clients have submitted writes since this connection's last write, which is still in flight. The next command must then
-    /// wait: if that write hit a lock, a command that is not adjacent to it would overtake it (R40). A local reply would also
-    /// overtake the commands that are forwarded to another region.
+    /// Whether other clients have submitted writes since this connection's last write, which is still in
+    /// flight. The next command must then wait: if that write hit a lock, a command that is not adjacent to
+    /// it would overtake it (R40). A local reply would also overtake the commands that are forwarded to
+    /// another region.
     pub(crate) fn would_overtake(&self) -> bool {
         let c = &self.connection;
         self.forwarding.region.get().is_some()
@@ -516,7 +524,8 @@ impl State {
         }
     }
 
-    /// Whether a command may create or enlarge a hash or a JSON document. A transaction waits while such a command is queued.
+    /// Whether a command may create or enlarge a hash or a JSON document. A transaction waits while such a
+    /// command is queued.
     #[cold]
     fn may_add_document(&self, command: &Command, args: &[&[u8]]) -> bool {
         let line = command::admission::once_inner(args).unwrap_or(args);
@@ -583,7 +592,8 @@ impl State {
         self.node.replica_of(&self.connection)
     }
 
-    /// The shard to submit a command to. `Err` if it was gathered, was started as a cross-shard command, or must wait.
+    /// The shard to submit a command to. `Err` if it was gathered, was started as a cross-shard command, or
+    /// must wait.
     fn route(&self, command: &'static Command, args: &[&[u8]], may_gather: bool) -> Result<usize, Dispatch> {
         match self.node.shards.shard_set(command, args) {
             ShardSet::Anywhere => Ok(0),
@@ -629,8 +639,9 @@ impl State {
         }
     }
 
-    /// Whether a READONLY client reads from this node's state directly. A leader serves linearizable reads instead, unless it has lost its
-    /// majority. So does a current or former primary of the command's slot, because cluster clients send READONLY to primaries too (R138).
+    /// Whether a READONLY client reads from this node's state directly. A leader serves linearizable reads
+    /// instead, unless it has lost its majority. So does a current or former primary of the command's slot,
+    /// because cluster clients send READONLY to primaries too (R138).
     fn reads_locally(&self, command: &Command, args: &[&[u8]]) -> bool {
         let (c, node) = (&self.connection, &self.node);
         c.modes.readonly.get()
@@ -660,7 +671,8 @@ impl State {
                 Err(dispatched) => return dispatched,
             };
         }
-        // A participant may not have applied a committed transaction yet, so a read of a locked key must wait (R41).
+        // A participant may not have applied a committed transaction yet, so a read of a locked key must wait
+        // (R41).
         let is_locked = || {
             self.node.shards.is_multi_shard()
                 && self.node.shards.all()[shard]
@@ -687,7 +699,8 @@ impl State {
             return Dispatch::WhenIdle;
         }
         match lane {
-            // The read may hit a lock whose transaction is already acknowledged. As a write, it then waits with the commands behind it.
+            // The read may hit a lock whose transaction is already acknowledged. As a write, it then waits
+            // with the commands behind it.
             Lane::Writes
                 if self.node.shards.is_multi_shard() && !is_injected(Bug::PipelinedReadIgnoresLock) =>
             {
@@ -699,8 +712,8 @@ impl State {
         Dispatch::Done
     }
 
-    /// Serves a read of a READONLY connection from this node's state, which includes everything that the connection has written or read
-    /// (session consistency).
+    /// Serves a read of a READONLY connection from this node's state, which includes everything that the
+    /// connection has written or read (session consistency).
     fn read_locally(&self, command: &Command, args: &[&[u8]]) -> Dispatch {
         let (seed, c) = (self.node.replica.seed(), self.connection.clone());
         c.begin_command();
@@ -758,7 +771,8 @@ impl State {
         }
     }
 
-    /// Counts a command as in flight in a lane of a shard. Returns false if the commands in another lane or shard must finish first.
+    /// Counts a command as in flight in a lane of a shard. Returns false if the commands in another lane or
+    /// shard must finish first.
     fn enter(&self, lane: Lane, shard: usize) -> bool {
         let c = &self.connection;
         if !c.in_flight.is_empty()
@@ -967,7 +981,8 @@ fn owned(args: &[&[u8]]) -> Vec<Vec<u8>> {
     args.iter().map(|arg| arg.to_vec()).collect()
 }
 
-/// Detects an HTTP request, which a web page can make a browser send. The connection must be closed before the body is parsed as commands.
+/// Detects an HTTP request, which a web page can make a browser send. The connection must be closed before
+/// the body is parsed as commands.
 fn is_http(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
 }
@@ -986,7 +1001,8 @@ fn authenticates(command: &Command, args: &[&[u8]]) -> bool {
     command.control == Control::Auth || command.control == Control::Hello && says_auth()
 }
 
-/// Whether a command is allowed before the node has caught up: it neither depends on data nor changes anything.
+/// Whether a command is allowed before the node has caught up: it neither depends on data nor changes
+/// anything.
 fn runs_while_loading(command: &Command, args: &[&[u8]]) -> bool {
     command.has(Props::WHILE_LOADING)
         || command.has(Props::REPORTS_WHILE_LOADING) && command.only_reports.is_some_and(|only| only(args))

@@ -2,12 +2,14 @@
 //!
 //! - [`serve()`] runs the serving side of a node: it opens the replicas and accepts clients.
 //! - [`Session`] drives one connection over any byte stream.
-//! - [`Connection`] is the state of that connection that the rest of the node shares, above all its output buffer.
+//! - [`Connection`] is the state of that connection that the rest of the node shares, above all its output
+//!   buffer.
 //! - [`Node`] is the state that all connections of a node share.
 //!
-//! **Program order (R1).** A replica has two lanes: one for writes and the reads queued behind them, and one for all other reads. Each lane
-//! replies in order. A connection has commands in flight in only one lane, so it waits for its reads before it submits a write. A reply
-//! that the session produces itself is queued in the same lane.
+//! **Program order (R1).** A replica has two lanes: one for writes and the reads queued behind them, and one
+//! for all other reads. Each lane replies in order. A connection has commands in flight in only one lane, so
+//! it waits for its reads before it submits a write. A reply that the session produces itself is queued in
+//! the same lane.
 //!
 //! A module imports only from its own row and the rows below it, which `tests/layers.py` checks.
 //!

@@ -1,8 +1,9 @@
-//! Read-through, write-through and write-behind caching of HTTP origins, configured with the parameter `origin`.
+//! Read-through, write-through and write-behind caching of HTTP origins, configured with the parameter
+//! `origin`.
 //!
-//! The node acts as a client of its own cluster, like an application that fills a cache. A cache lease ensures that only one node fetches a
-//! missing key, and that a stale response cannot overwrite a write. A write adds a job to its origin's queue in the same log entry, and the
-//! leader sends the jobs to the origin.
+//! The node acts as a client of its own cluster, like an application that fills a cache. A cache lease
+//! ensures that only one node fetches a missing key, and that a stale response cannot overwrite a write. A
+//! write adds a job to its origin's queue in the same log entry, and the leader sends the jobs to the origin.
 //!
 //! - `read_through`: fetches missing keys.
 //! - `write_behind`: sends the queued writes.
@@ -39,7 +40,8 @@ const DB: usize = 0;
 
 /// The node's HTTP client. The server binary implements it, and a simulation may substitute its own.
 pub trait OriginTransport {
-    /// Sends a request to an origin. `name` is the key without the origin's prefix. The duration and the response size are bounded.
+    /// Sends a request to an origin. `name` is the key without the origin's prefix. The duration and the
+    /// response size are bounded.
     ///
     /// # Errors
     /// Why there is no response, as a message for clients.
@@ -57,7 +59,8 @@ pub trait OriginTransport {
     fn check_name(&self, origin: &Origin, name: &[u8]) -> Result<(), String>;
 }
 
-/// A request to an origin. The origin may refuse a fencing token that is lower than one it has seen for the key.
+/// A request to an origin. The origin may refuse a fencing token that is lower than one it has seen for the
+/// key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OriginRequest {
     /// Fetch the value.
@@ -104,7 +107,8 @@ impl Origins {
         Some(Rc::new(Self { all, transport, fetches, permits, applied: Notify::new() }))
     }
 
-    /// The origin of a key. A key that is only the prefix has none, because its URL would be that of the whole collection.
+    /// The origin of a key. A key that is only the prefix has none, because its URL would be that of the
+    /// whole collection.
     fn of(&self, key: &[u8]) -> Option<&Origin> {
         let has = |origin: &&Origin| {
             key.strip_prefix(origin.prefix.as_bytes()).is_some_and(|name| !name.is_empty())
@@ -112,7 +116,8 @@ impl Origins {
         self.all.iter().find(has)
     }
 
-    /// How a command involves an origin, if at all. `is_enough` says whether a key can be served from this node's state.
+    /// How a command involves an origin, if at all. `is_enough` says whether a key can be served from this
+    /// node's state.
     fn mode_of(
         &self,
         command: &Command,
@@ -143,8 +148,9 @@ impl Origins {
         }
     }
 
-    /// The future that executes a command that involves an origin; `None` for other commands. It may be polled only when the connection has
-    /// no command in flight. `reads_here`: the client accepts this node's state, even without a leader.
+    /// The future that executes a command that involves an origin; `None` for other commands. It may be
+    /// polled only when the connection has no command in flight. `reads_here`: the client accepts this node's
+    /// state, even without a leader.
     pub(crate) fn intercept(
         &self,
         command: &Command,
@@ -180,7 +186,8 @@ fn lacks_queries(shard: &Replica) -> bool {
 }
 
 const LACKS_SHARDS: CommandError = CommandError::fixed(
-    "ORIGINDOWN the command was not applied: until QUORATE UPGRADE, origins need a node that holds all shards",
+    "ORIGINDOWN the command was not applied: until QUORATE UPGRADE, origins need a node that holds all \
+     shards",
 );
 
 /// A write as the text of its job encodes it.

@@ -71,10 +71,11 @@ pub struct ServeArgs {
     pub on_ready: OnReady,
 }
 
-/// Serves until `stop` resolves or a client sends SHUTDOWN. The node then reports that it is not ready, waits for `shutdown-drain`,
-/// transfers its leadership, and returns. Must run within a `LocalSet`.
+/// Serves until `stop` resolves or a client sends SHUTDOWN. The node then reports that it is not ready, waits
+/// for `shutdown-drain`, transfers its leadership, and returns. Must run within a `LocalSet`.
 ///
-/// An error says why the node cannot continue. It is [`Removed`](quorate_cluster::Removed) if the node was removed from the cluster.
+/// An error says why the node cannot continue. It is [`Removed`](quorate_cluster::Removed) if the node was
+/// removed from the cluster.
 pub fn serve<'a>(args: ServeArgs, stop: LocalBoxFuture<'a, ()>) -> LocalBoxFuture<'a, io::Result<()>> {
     Box::pin(serve_until(args, stop))
 }
@@ -110,7 +111,8 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         }
         laps.lap(lap);
     });
-    // Set once the node exists. The replicas' callbacks need it earlier, for example to reroute cross-shard commands.
+    // Set once the node exists. The replicas' callbacks need it earlier, for example to reroute cross-shard
+    // commands.
     let node_cell = Rc::<OnceCell<Weak<Node>>>::default();
     let place = node_cell.clone();
     let rerouted = move |shard: usize| -> Rc<dyn Fn(Rerouted)> {
@@ -229,7 +231,8 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         spawn_local(crate::node::defrag::run(node.clone()));
         spawn_local(comparison::run(node.clone()));
         let ready = spawn_local(become_ready(node.clone(), on_ready));
-        // A probe without the password gets NOAUTH and cannot see LOADING. Like Redis, an empty cluster is ready when it first answers.
+        // A probe without the password gets NOAUTH and cannot see LOADING. Like Redis, an empty cluster is
+        // ready when it first answers.
         if identity.is_founder() && identity.is_new() && !node.access.users().allows_anonymous() {
             let _ = quorate_env::timeout(FIRST_START_TIMEOUT, ready).await;
         }
@@ -371,12 +374,13 @@ async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
     on_ready(&node);
 }
 
-/// Warns while a node with the configuration file of a Redis Cluster is the only member. The first node of a cluster has the same settings,
-/// so it cannot refuse to start.
+/// Warns while a node with the configuration file of a Redis Cluster is the only member. The first node of a
+/// cluster has the same settings, so it cannot refuse to start.
 fn separate_database_warning(node: &Node) -> Option<String> {
     (node.config.is_unjoined_redis_cluster() && node.cluster.view().members.len() <= 1).then(|| {
-        "the configuration is that of a Redis Cluster node, but has no `join`: this node is a separate database with all 16384 slots. \
-         Start every node but the first with --join and an empty data directory"
+        "the configuration is that of a Redis Cluster node, but has no `join`: this node is a separate \
+         database with all 16384 slots. Start every node but the first with --join and an empty data \
+         directory"
             .to_owned()
     })
 }
@@ -386,8 +390,8 @@ fn pending_keys_warning(node: &Node) -> Option<String> {
     let progress =
         node.replica.with_keyspace(|k| k.metadata().get(quorate_keyspace::PENDING_KEYS_SETTING).cloned())?;
     Some(format!(
-        "the restore is not complete: load the file of --keys-to with redis-cli --pipe. To serve without the missing keys, run QUORATE \
-         LOAD {} ABANDON",
+        "the restore is not complete: load the file of --keys-to with redis-cli --pipe. To serve without the \
+         missing keys, run QUORATE LOAD {} ABANDON",
         String::from_utf8_lossy(&progress)
     ))
 }
@@ -509,7 +513,8 @@ pub fn refusal(node: &Node, is_local: bool) -> Option<&'static str> {
     protected_mode_error(node, is_local)
 }
 
-/// Background task: enforces `maxmemory-clients` as soon as it is exceeded, and once per second to catch small changes.
+/// Background task: enforces `maxmemory-clients` as soon as it is exceeded, and once per second to catch
+/// small changes.
 async fn limit_clients(node: Rc<Node>) {
     loop {
         let exceeded = quorate_env::timeout(Duration::from_secs(1), node.client_memory.exceeded()).await;
@@ -524,7 +529,8 @@ async fn run_cleanup(node: Rc<Node>) {
     tokio::join!(node.channels.run_cleanup(), node.channels.quota.run_cleanup());
 }
 
-/// Ends the commands that have blocked on keys of several logs, once there is only one. They would need locks to be served.
+/// Ends the commands that have blocked on keys of several logs, once there is only one. They would need locks
+/// to be served.
 fn unblock_after_close(node: &Node) {
     if node.shards.is_multi_shard() || node.shards.opened().len() == 1 {
         return;
@@ -537,7 +543,8 @@ fn unblock_after_close(node: &Node) {
     }
 }
 
-/// Background task, like `serverCron` in Redis: once per second it samples rates, checks the log size, and times out clients.
+/// Background task, like `serverCron` in Redis: once per second it samples rates, checks the log size, and
+/// times out clients.
 async fn run_cron(node: Rc<Node>) {
     let mut last = node.totals();
     loop {

@@ -37,14 +37,15 @@ const LOADING_REQUEST_BYTES: usize = 64 << 10;
 /// The pause for [`Dispatch::Soon`].
 const RETRY_PAUSE: std::time::Duration = std::time::Duration::from_millis(2);
 
-/// A pipeline that is refused for lack of a quorum has ended after this long without input. If the connection closed before it had all
-/// replies, a library would discard their UNKNOWN errors and resend everything.
+/// A pipeline that is refused for lack of a quorum has ended after this long without input. If the connection
+/// closed before it had all replies, a library would discard their UNKNOWN errors and resend everything.
 const PIPELINE_QUIET: std::time::Duration = std::time::Duration::from_millis(250);
 /// A client that never pauses is disconnected after this long.
 const PIPELINE_REFUSAL_MAX: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// With this many clients, all ready sessions execute their input before any writes its replies. The writes then follow each other, so
-/// their code stays in the CPU cache, and a client with many connections is woken less often.
+/// With this many clients, all ready sessions execute their input before any writes its replies. The writes
+/// then follow each other, so their code stays in the CPU cache, and a client with many connections is woken
+/// less often.
 const GROUPED_REPLIES_CLIENTS_MIN: usize = 32;
 
 /// The longest time for which the replies to MULTI and the queued commands wait for the reply to EXEC.
@@ -108,7 +109,8 @@ impl Session {
         Self { stream, decoder, state: State::new(node, connection) }
     }
 
-    /// Adapts the session to the console, which cannot follow MOVED, and gets [previews](quorate_keyspace::Reply::preview) as replies.
+    /// Adapts the session to the console, which cannot follow MOVED, and gets
+    /// [previews](quorate_keyspace::Reply::preview) as replies.
     #[must_use]
     pub fn for_console(self) -> Self {
         self.state.connection.modes.wants_previews.set(true);
@@ -162,7 +164,8 @@ impl Session {
                 Progress::Paused(args) => {
                     let node = state.node.clone();
                     let gone = connection.clone();
-                    // A write stall is short, and a client that has closed its side still expects its commands to run.
+                    // A write stall is short, and a client that has closed its side still expects its
+                    // commands to run.
                     let may_drop = node.is_paused(|| true);
                     let resumed = async move {
                         tokio::select! {
@@ -187,7 +190,8 @@ impl Session {
                     continue;
                 }
             };
-            // The client waits for the reply to EXEC anyway, so the replies to MULTI and the queued commands can share its write.
+            // The client waits for the reply to EXEC anyway, so the replies to MULTI and the queued commands
+            // can share its write.
             let holds_output = awaits_exec && needs_input && !connection.in_flight.is_empty();
             let has_output = !holds_output && connection.output.bytes() > 0;
             if std::mem::take(&mut has_new_input)
@@ -261,8 +265,8 @@ impl Session {
                     continue;
                 }
             }
-            // While buffered commands wait for replies, read no more input, unless the client reads nothing until it has sent its whole
-            // pipeline.
+            // While buffered commands wait for replies, read no more input, unless the client reads nothing
+            // until it has sent its whole pipeline.
             let wants_more = needs_input || ahead.may_read(&connection, decoder);
             if needs_input {
                 ahead.release();
@@ -341,7 +345,8 @@ async fn dispatch_buffered(
             return Ok(Progress::Backpressure);
         }
         if state.take_inline_step() || taken >= STEP_BYTES {
-            // A client that sends continuously would otherwise monopolize the thread, because its reads and writes rarely block.
+            // A client that sends continuously would otherwise monopolize the thread, because its reads and
+            // writes rarely block.
             taken = 0;
             tokio::task::yield_now().await;
             continue;
@@ -381,7 +386,8 @@ async fn dispatch_buffered(
         let bytes = request.wire_bytes();
         drop(args);
         if bytes >= STEP_BYTES {
-            // The command has been copied into a batch. Free its buffer, because the next one may not arrive soon.
+            // The command has been copied into a batch. Free its buffer, because the next one may not arrive
+            // soon.
             decoder.release();
             incoming.charge_queued(state.queued_bytes());
         }
@@ -521,7 +527,8 @@ async fn wait_for(
     }
 }
 
-/// Waits for the replies to the commands in flight, which may block, while watching for a disconnect or CLIENT KILL.
+/// Waits for the replies to the commands in flight, which may block, while watching for a disconnect or
+/// CLIENT KILL.
 async fn until_replied(
     stream: &mut Stream,
     decoder: &mut Decoder,
@@ -531,7 +538,8 @@ async fn until_replied(
     while !connection.in_flight.is_empty() && !connection.closing.get() {
         flush(stream, connection).await?;
         if connection.input.is_closed() {
-            // The client may still read, so a value that it is served before the unblock is applied is not lost.
+            // The client may still read, so a value that it is served before the unblock is applied is not
+            // lost.
             connection.unblock(node.replica_of(connection), UnblockReason::Timeout);
         }
         let room = !connection.input.is_closed() && decoder.buffered_bytes() < READ_AHEAD_BYTES;
@@ -541,8 +549,8 @@ async fn until_replied(
     Ok(())
 }
 
-/// Submits the gathered batch as soon as the commands in flight allow it. Returns whether it must finish before anything else is
-/// dispatched.
+/// Submits the gathered batch as soon as the commands in flight allow it. Returns whether it must finish
+/// before anything else is dispatched.
 async fn submit_gathered(stream: &mut Stream, state: &State) -> io::Result<bool> {
     let gathered = state.gathered();
     if gathered == 0 {

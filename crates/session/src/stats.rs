@@ -1,10 +1,11 @@
-//! Command statistics: INFO commandstats, latencystats and errorstats, SLOWLOG, LATENCY and MONITOR. They cover this node only (R18), and
-//! do not survive a restart.
+//! Command statistics: INFO commandstats, latencystats and errorstats, SLOWLOG, LATENCY and MONITOR. They
+//! cover this node only (R18), and do not survive a restart.
 //!
-//! **How commands are timed.** A command's time runs from the end of the thread's previous work to the end of the command's execution,
-//! which takes one clock reading per command. A write is timed while the gateway node applies it, so replication and blocking on a key do
-//! not count. An asynchronous command (MIGRATE, SAVE, CONFIG SET of a cluster-wide parameter) is timed from its start to its reply. In a
-//! simulation the clock stands still, so every time is zero.
+//! **How commands are timed.** A command's time runs from the end of the thread's previous work to the end of
+//! the command's execution, which takes one clock reading per command. A write is timed while the gateway
+//! node applies it, so replication and blocking on a key do not count. An asynchronous command (MIGRATE,
+//! SAVE, CONFIG SET of a cluster-wide parameter) is timed from its start to its reply. In a simulation the
+//! clock stands still, so every time is zero.
 //!
 //! | module | contents |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! Checks that the command table and the session handlers agree. As a unit test this would compile every handler a second time.
+//! Checks that the command table and the session handlers agree. As a unit test this would compile every
+//! handler a second time.
 
 use std::collections::BTreeSet;
 

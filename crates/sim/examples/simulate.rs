@@ -1,12 +1,14 @@
-//! Executes many simulation runs on all CPU cores: `make sim SEEDS=1000`, or, after `make simulator`, `target/debug/examples/simulate SEEDS
-//! [FIRST]`.
+//! Executes many simulation runs on all CPU cores: `make sim SEEDS=1000`, or, after `make simulator`,
+//! `target/debug/examples/simulate SEEDS [FIRST]`.
 //!
-//! With N cores, each core's child process takes every Nth seed, and is replaced after 20 seeds. A run that violates a guarantee prints its
-//! history to standard error, and the summary gives the command that replays it. The exit code is 1 if any run failed. QUORATE_SIM_HISTORY
-//! prints the client history of every run. QUORATE_SIM_SPREAD gives every run nodes that host only some shards. QUORATE_SIM_SHARED
-//! starts every run with several shards in one log. QUORATE_SIM_REGIONS runs the simulation of a standby region instead, or
-//! with the value `active` that of active-active regions. QUORATE_SIM_OPERATOR runs the operator who follows the runbooks,
-//! with the value `groups` in a group of active-active regions. QUORATE_SIM_SEARCH adds searches to every run that can have them.
+//! With N cores, each core's child process takes every Nth seed, and is replaced after 20 seeds. A run that
+//! violates a guarantee prints its history to standard error, and the summary gives the command that replays
+//! it. The exit code is 1 if any run failed. QUORATE_SIM_HISTORY prints the client history of every run.
+//! QUORATE_SIM_SPREAD gives every run nodes that host only some shards. QUORATE_SIM_SHARED starts every run
+//! with several shards in one log. QUORATE_SIM_REGIONS runs the simulation of a standby region instead, or
+//! with the value `active` that of active-active regions. QUORATE_SIM_OPERATOR runs the operator who follows
+//! the runbooks, with the value `groups` in a group of active-active regions. QUORATE_SIM_SEARCH adds
+//! searches to every run that can have them.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this binary prints a report")]
 #![allow(
@@ -147,8 +149,8 @@ impl Totals {
 
     fn print(&self, seeds: u64, since: Instant) {
         println!(
-            "{} of {seeds} seeds in {:.0} s: {:.2} simulated hours, {} commands ({} acknowledged, {} not applied, {} unknown), \
-             slowest recovery {} ms, {} failed",
+            "{} of {seeds} seeds in {:.0} s: {:.2} simulated hours, {} commands ({} acknowledged, {} not \
+             applied, {} unknown), slowest recovery {} ms, {} failed",
             self.runs,
             since.elapsed().as_secs_f64(),
             self.simulated_ms as f64 / 3_600_000.0,
@@ -198,7 +200,8 @@ fn run_all(first: u64, end: u64) -> ExitCode {
     let command = separate_simulation().map_or("make sim", |(command, _)| command);
     for seed in &sum.failed {
         println!(
-            "seed {seed} failed; replay it with: {command} SEEDS=1 FIRST={seed} (set QUORATE_SIM_LOG=info for the nodes' logs)"
+            "seed {seed} failed; replay it with: {command} SEEDS=1 FIRST={seed} (set QUORATE_SIM_LOG=info \
+             for the nodes' logs)"
         );
     }
     let lost = end - first - sum.runs;

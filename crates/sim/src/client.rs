@@ -16,7 +16,8 @@ pub enum Incoming {
     Push(Vec<Value>),
 }
 
-/// A connection to a node, driven from outside the world. It never retries, so it sees any error that a failover causes (R15).
+/// A connection to a node, driven from outside the world. It never retries, so it sees any error that a
+/// failover causes (R15).
 pub struct SimClient {
     stream: ClientStream,
     decoder: ValueDecoder,
@@ -65,7 +66,8 @@ impl SimClient {
         }
     }
 
-    /// The next value of any kind, for callers that match replies themselves: in RESP2 a message looks like a reply.
+    /// The next value of any kind, for callers that match replies themselves: in RESP2 a message looks like a
+    /// reply.
     ///
     /// # Panics
     /// If the data is not valid RESP.

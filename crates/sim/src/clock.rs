@@ -13,7 +13,8 @@ pub(crate) struct MachineClock {
     shown: u64,
     /// How much faster than world time the oscillator runs, in parts per million.
     drift_ppm: i64,
-    /// The oscillator's reading when CLOCK_BOOTTIME was zero; negative for a boot before the world was created.
+    /// The oscillator's reading when CLOCK_BOOTTIME was zero; negative for a boot before the world was
+    /// created.
     booted: i64,
     /// Unix milliseconds at oscillator reading zero.
     wall_ms: i64,

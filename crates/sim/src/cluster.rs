@@ -51,8 +51,9 @@ pub struct Settings {
     pub config: Vec<(String, String)>,
     /// Whether invariant violations are [collected](SimCluster::violations). Otherwise the first one panics.
     pub collect_violations: bool,
-    /// Reports the bytes of a process that count towards `maxmemory`; 0 if unset. For up to 10 ms, a few kilobytes of the log may be
-    /// counted wrongly in either direction. Only one cluster per thread may set this at a time.
+    /// Reports the bytes of a process that count towards `maxmemory`; 0 if unset. For up to 10 ms, a few
+    /// kilobytes of the log may be counted wrongly in either direction. Only one cluster per thread may set
+    /// this at a time.
     pub memory: Option<fn() -> u64>,
     /// The highest cluster version that the nodes' binary supports; `None` means the latest.
     pub newest: Option<u16>,
@@ -66,7 +67,8 @@ pub struct Settings {
     pub witnesses: usize,
     /// Whether the learners are the region `west`, and the other nodes the region `east`.
     pub has_standby: bool,
-    /// If not 0, the nodes form separate clusters of this size, for active-active regions. Their regions are `r0`, `r1` and so on.
+    /// If not 0, the nodes form separate clusters of this size, for active-active regions. Their regions are
+    /// `r0`, `r1` and so on.
     pub region_size: usize,
 }
 
@@ -81,10 +83,11 @@ impl Settings {
 
 /// Quorate nodes on the machines of a [`World`], numbered from 1 as in the cluster.
 ///
-/// A node's Raft side and its sessions share one simulated thread; in production each has its own. Invariants are checked every 10 ms:
-/// nodes at the same applied index must have the same digest (R10), and no term may have two leaders. Every 500 ms, nodes at the same index
-/// must also have the same contents, because the digest covers the changes and the replies, but not the stored values. A violation
-/// panics, unless [`Settings::collect_violations`] is set.
+/// A node's Raft side and its sessions share one simulated thread; in production each has its own. Invariants
+/// are checked every 10 ms: nodes at the same applied index must have the same digest (R10), and no term may
+/// have two leaders. Every 500 ms, nodes at the same index must also have the same contents, because the
+/// digest covers the changes and the replies, but not the stored values. A violation panics, unless
+/// [`Settings::collect_violations`] is set.
 pub struct SimCluster {
     world: World,
     settings: Settings,
@@ -110,7 +113,8 @@ struct Machine {
     node: Rc<RefCell<Weak<Node>>>,
     stop: Rc<Notify>,
     main: Option<Task<io::Result<()>>>,
-    /// The member id, once known. It differs from the machine's number after the node has rejoined as a new member.
+    /// The member id, once known. It differs from the machine's number after the node has rejoined as a new
+    /// member.
     member: Option<u64>,
     /// The cluster secret that the node starts with.
     secret: Option<Secret>,
@@ -195,7 +199,8 @@ impl SimCluster {
         cluster
     }
 
-    /// Creates the machines with empty disks and starts no process. Node 1 bootstraps the cluster when it is [started](Self::start).
+    /// Creates the machines with empty disks and starts no process. Node 1 bootstraps the cluster when it is
+    /// [started](Self::start).
     pub fn down(seed: u64, nodes: usize, settings: Settings) -> Self {
         memory::begin(settings.memory);
         let mut world = World::new(seed, settings.world.clone());
@@ -363,8 +368,8 @@ impl SimCluster {
         self.machines[n - 1].bus_port += by;
     }
 
-    /// Restarts a node with an empty data directory, at the same address and without `--join`, as a service manager does when the disk is
-    /// not mounted.
+    /// Restarts a node with an empty data directory, at the same address and without `--join`, as a service
+    /// manager does when the disk is not mounted.
     pub fn start_empty(&mut self, n: usize) {
         self.crash(n);
         self.data_disk(n).clear(DATA_DIR).expect("no process uses the data directory");
@@ -372,8 +377,8 @@ impl SimCluster {
         self.machines[n - 1].start_as(&mut self.world, n, Vec::new(), config, BootstrapMode::Guarded);
     }
 
-    /// Starts a clone of a node's data directory on a spare machine, possibly while the node runs: two processes with one identity (R5).
-    /// There is one spare machine; an earlier clone is killed.
+    /// Starts a clone of a node's data directory on a spare machine, possibly while the node runs: two
+    /// processes with one identity (R5). There is one spare machine; an earlier clone is killed.
     pub fn start_clone(&mut self, n: usize) {
         let (join, config, at) = (self.others(n), self.config_of(n, &[]), self.machines.len() + 1);
         let (image, member) = (self.data_disk(n).image(DATA_DIR), self.machines[n - 1].member);
@@ -441,13 +446,14 @@ impl SimCluster {
         self.machines[n - 1].secret = secret.map(|bytes| Secret::parse(bytes).expect("a secret"));
     }
 
-    /// The node's member id. It equals the machine's number until the node [rejoins](Self::rejoin_as_new_member), and is `None` until the rejoining
-    /// node is assigned one.
+    /// The node's member id. It equals the machine's number until the node
+    /// [rejoins](Self::rejoin_as_new_member), and is `None` until the rejoining node is assigned one.
     pub fn member_id(&self, n: usize) -> Option<u64> {
         self.machines[n - 1].member
     }
 
-    /// Rejoins a removed node as an operator would: kills it, empties its data directory and starts it with `--join`.
+    /// Rejoins a removed node as an operator would: kills it, empties its data directory and starts it with
+    /// `--join`.
     pub fn rejoin_as_new_member(&mut self, n: usize) {
         self.crash(n);
         self.data_disk(n).clear(DATA_DIR).expect("no process uses the data directory");
@@ -480,7 +486,8 @@ impl SimCluster {
         SimClient::new(self.world.connect(self.clients, &addr).expect("the machine has a name"))
     }
 
-    /// Sends a command and runs the cluster until the reply arrives. Fails if the connection closes, or with `TimedOut`.
+    /// Sends a command and runs the cluster until the reply arrives. Fails if the connection closes, or with
+    /// `TimedOut`.
     pub fn call(&mut self, client: &mut SimClient, args: &[&[u8]], max: Duration) -> io::Result<Value> {
         client.send(args);
         let end = self.now() + max;
@@ -507,7 +514,8 @@ impl SimCluster {
         self.run_until(|_| false, duration);
     }
 
-    /// Runs until `condition` is true, for at most `max`, and returns whether it is. The condition is polled every millisecond.
+    /// Runs until `condition` is true, for at most `max`, and returns whether it is. The condition is polled
+    /// every millisecond.
     pub fn run_until(&mut self, mut condition: impl FnMut(&Self) -> bool, max: Duration) -> bool {
         let end = self.now() + max;
         loop {
@@ -582,7 +590,8 @@ impl SimCluster {
         lines
     }
 
-    /// The longest time for which a shard still reserves released keys for a command that found them locked (R33).
+    /// The longest time for which a shard still reserves released keys for a command that found them locked
+    /// (R33).
     pub fn reserved_for(&self) -> Duration {
         let kept = |replica: &Replica| replica.with_keyspace(|k| k.reserved_ms());
         let each =
@@ -590,7 +599,8 @@ impl SimCluster {
         Duration::from_millis(each.flatten().max().unwrap_or(0))
     }
 
-    /// Whether a node is serving and trusts its log. False for a recovering voter, whose log may lack acknowledged entries (R6, R8).
+    /// Whether a node is serving and trusts its log. False for a recovering voter, whose log may lack
+    /// acknowledged entries (R6, R8).
     pub fn trusts_its_log(&self, n: usize) -> bool {
         self.with_node(n, |node| node.cluster().groups().iter().all(|shard| shard.trusts_its_log()))
             .unwrap_or(false)
@@ -628,7 +638,8 @@ impl SimCluster {
         self.numbers().filter_map(digest).collect()
     }
 
-    /// Runs until all data nodes are serving and have the same index and digest in every shard, for at most `max`. Returns whether they do.
+    /// Runs until all data nodes are serving and have the same index and digest in every shard, for at most
+    /// `max`. Returns whether they do.
     pub fn wait_until_equal_digests(&mut self, max: Duration) -> bool {
         let of = |replica: &Replica| replica.with_keyspace(|k| (k.index(), k.digest()));
         self.run_until(
@@ -641,7 +652,8 @@ impl SimCluster {
         )
     }
 
-    /// Forgets the digests after `index`. Under `everysec` those entries may be lost with the machines that had them, and replaced.
+    /// Forgets the digests after `index`. Under `everysec` those entries may be lost with the machines that
+    /// had them, and replaced.
     pub fn forget_entries_after(&mut self, index: u64) {
         self.digests.forget_after(index);
     }
@@ -666,7 +678,8 @@ impl SimCluster {
                     let role = if v.is_leader { "leader" } else { "follower" };
                     let digest = self.digests().into_iter().find(|d| d.0 == n).map_or((0, 0), |d| (d.1, d.2));
                     format!(
-                        "{role} term {} leader {:?} last {} committed {} applied {} digest {:016x} voters {:?}",
+                        "{role} term {} leader {:?} last {} committed {} applied {} digest {:016x} voters \
+                         {:?}",
                         v.term, v.leader, v.last, v.committed, digest.0, digest.1, v.voters
                     )
                 }
@@ -929,7 +942,8 @@ fn place_in_log(keyspace: &Keyspace) -> u64 {
     keyspace.index() + keyspace.term() / FORK_TERMS * 1_000_000_000
 }
 
-/// Checks that a shard owns all its keys. Any other key is effectively lost, because no command is routed to it.
+/// Checks that a shard owns all its keys. Any other key is effectively lost, because no command is routed to
+/// it.
 fn has_own_keys(shard: &Keyspace) -> Result<(), String> {
     let mut verdict = Ok(());
     for db in 0..shard.databases() {

@@ -1,5 +1,6 @@
-//! The CPU cores of a simulated node. With `cores` above 1, all eligible commands take the parallel path. Their tasks run on the simulator's
-//! single thread, in random order. Connections move to and from I/O threads at random, and those threads stall at random.
+//! The CPU cores of a simulated node. With `cores` above 1, all eligible commands take the parallel path.
+//! Their tasks run on the simulator's single thread, in random order. Connections move to and from I/O
+//! threads at random, and those threads stall at random.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -49,7 +50,8 @@ pub(crate) fn io_threads(cores: usize, random: Arc<dyn Random>) -> Option<Rc<dyn
     (cores > 1).then(|| Rc::new(StallingThreads { count: cores as u64 - 1, random }) as _)
 }
 
-/// The longest time for which a task is ready but does not run. It may hold the read lock of the keyspace meanwhile.
+/// The longest time for which a task is ready but does not run. It may hold the read lock of the keyspace
+/// meanwhile.
 const STALL_US_MAX: u64 = 2000;
 
 struct StallingThreads {

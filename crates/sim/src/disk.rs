@@ -79,8 +79,8 @@ impl DiskState {
         self.generation = generation;
     }
 
-    /// Kills the process. Each operation in progress completes fully, partly or not at all. Returns the completions, which the caller must
-    /// drop outside the lock.
+    /// Kills the process. Each operation in progress completes fully, partly or not at all. Returns the
+    /// completions, which the caller must drop outside the lock.
     pub(crate) fn kill(&mut self) -> Vec<Completion> {
         let mut dropped = Vec::new();
         for queue in &mut self.queues {
@@ -175,7 +175,8 @@ impl DiskState {
         timeline.schedule(state.free_at, event);
     }
 
-    /// Executes one operation, or fails it if a fault is due. A sync covers the first `changes` changes, or all if `None`.
+    /// Executes one operation, or fails it if a fault is due. A sync covers the first `changes` changes, or
+    /// all if `None`.
     fn execute(&mut self, timeline: &mut Timeline, op: &Op, changes: Option<u64>) -> io::Result<()> {
         let kind = OpKind::of(op);
         let result = if self.fault_is_due(kind) {
@@ -309,8 +310,8 @@ impl DiskFaults {
         act(&mut self.core.lock().disks[self.node.index()])
     }
 
-    /// Fails an operation of this kind with EIO, after `skip` others of the kind. A failed write may be partly applied. The data of a
-    /// failed sync never becomes durable.
+    /// Fails an operation of this kind with EIO, after `skip` others of the kind. A failed write may be
+    /// partly applied. The data of a failed sync never becomes durable.
     pub fn fail(&self, kind: OpKind, skip: u32) {
         self.with(|disk| disk.faults.push(Fault { kind, skip }));
     }
@@ -335,8 +336,8 @@ impl DiskFaults {
         self.with(|disk| disk.profile = profile);
     }
 
-    /// Bit rot: flips bit `bit` (0 to 7) of the byte at `offset`, in the page cache and on disk. Errors: no such file (`NotFound`), no such
-    /// byte (`UnexpectedEof`).
+    /// Bit rot: flips bit `bit` (0 to 7) of the byte at `offset`, in the page cache and on disk. Errors: no
+    /// such file (`NotFound`), no such byte (`UnexpectedEof`).
     pub fn flip_bit(&self, path: impl AsRef<Path>, offset: u64, bit: u8) -> io::Result<()> {
         self.with(|disk| disk.files.flip_bit(path.as_ref(), offset, bit))
     }

@@ -1,5 +1,5 @@
-//! An in-memory file system with paths, built from [`quorate_faultfs`]. It tracks visible and durable state separately, so a [power
-//! loss](FileTree::lose_power) keeps the durable state and any part of the rest.
+//! An in-memory file system with paths, built from [`quorate_faultfs`]. It tracks visible and durable state
+//! separately, so a [power loss](FileTree::lose_power) keeps the durable state and any part of the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -101,8 +101,8 @@ impl FileTree {
         Ok(())
     }
 
-    /// Applies what a failed or interrupted operation may leave: part of a write, or after a failed fsync, changes that stay visible and
-    /// that no later fsync makes durable (R7).
+    /// Applies what a failed or interrupted operation may leave: part of a write, or after a failed fsync,
+    /// changes that stay visible and that no later fsync makes durable (R7).
     pub(crate) fn apply_partly(&mut self, op: &Op, rng: &mut Rng) {
         match op {
             Op::Write { path, offset, bufs } => {

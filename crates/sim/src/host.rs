@@ -1,5 +1,6 @@
-//! One machine that runs a Quorate node. Unlike [`SimCluster`](crate::SimCluster), it assumes nothing about the cluster, so the caller can
-//! add, remove and move nodes, and run the offline commands on their data directories.
+//! One machine that runs a Quorate node. Unlike [`SimCluster`](crate::SimCluster), it assumes nothing about
+//! the cluster, so the caller can add, remove and move nodes, and run the offline commands on their data
+//! directories.
 
 use std::cell::RefCell;
 use std::io;

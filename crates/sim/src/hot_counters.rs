@@ -1,4 +1,5 @@
-//! A workload for several logs: clients on all nodes use the same few counters, with pipelines, single commands and transactions.
+//! A workload for several logs: clients on all nodes use the same few counters, with pipelines, single
+//! commands and transactions.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Deterministic simulation: a whole cluster on one thread, reproducible from a seed (R22).
 //!
-//! A [`World`] controls time and contains nodes. Each node is a simulated machine with an address, a disk and clocks. It runs production
-//! code on its own tokio runtime, whose clock only the world advances. That code does all I/O through a [`quorate_env::Env`], so the seed
-//! alone decides when bytes arrive and what a power loss leaves on disk.
+//! A [`World`] controls time and contains nodes. Each node is a simulated machine with an address, a disk and
+//! clocks. It runs production code on its own tokio runtime, whose clock only the world advances. That code
+//! does all I/O through a [`quorate_env::Env`], so the seed alone decides when bytes arrive and what a power
+//! loss leaves on disk.
 //!
 //! ```
 //! use std::time::Duration;
@@ -15,18 +16,20 @@
 //! assert!(main.is_finished());
 //! ```
 //!
-//! - `world`, `node`, `clock`, `timeline`, `state`, `options`: the [`World`], with scheduling, crashes, pauses and clock faults.
+//! - `world`, `node`, `clock`, `timeline`, `state`, `options`: the [`World`], with scheduling, crashes,
+//!   pauses and clock faults.
 //! - `network`, `stream`: simulated TCP, with partitions and slow or lossy links ([`NetworkFaults`]).
-//! - `disk`, `files`: simulated disks, with durability, I/O errors, full disks, bit rot and images of data directories ([`DiskFaults`]).
+//! - `disk`, `files`: simulated disks, with durability, I/O errors, full disks, bit rot and images of data
+//!   directories ([`DiskFaults`]).
 //! - `cluster`, `cores`, `memory`: Quorate nodes in a world, run as the server runs them ([`SimCluster`]).
 //! - `host`: one node with its own command line, for simulations in which nodes come and go ([`SimHost`]).
-//! - `client`, `subscriber`, `redirected`: a RESP client ([`SimClient`]), a caching Pub/Sub client ([`Subscriber`]), and a caching client
-//!   with redirected invalidations ([`RedirectingClient`]).
+//! - `client`, `subscriber`, `redirected`: a RESP client ([`SimClient`]), a caching Pub/Sub client
+//!   ([`Subscriber`]), and a caching client with redirected invalidations ([`RedirectingClient`]).
 //! - [`history`], [`checkers`]: checkers for client histories, and one checker per guarantee.
 //!
-//! A run is reproducible as long as the code in a node uses only its `Env`. tokio makes two random choices of its own: the branch that an
-//! unbiased `select!` polls first, and the order in which `watch` wakes tasks. These follow the seed only in builds with `--cfg
-//! tokio_unstable`.
+//! A run is reproducible as long as the code in a node uses only its `Env`. tokio makes two random choices of
+//! its own: the branch that an unbiased `select!` polls first, and the order in which `watch` wakes tasks.
+//! These follow the seed only in builds with `--cfg tokio_unstable`.
 
 pub mod checkers;
 mod client;

@@ -1,7 +1,8 @@
 //! The simulated network: TCP as its endpoints see it, and partitions.
 //!
-//! A connection has two endpoints. Segments (data, end of stream, reset, window update) travel in order from one to the other. A segment
-//! that meets a blocked link or a powered-off machine waits until the path is open again, as with TCP retransmission.
+//! A connection has two endpoints. Segments (data, end of stream, reset, window update) travel in order from
+//! one to the other. A segment that meets a blocked link or a powered-off machine waits until the path is
+//! open again, as with TCP retransmission.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -162,8 +163,8 @@ impl NetworkState {
         }
     }
 
-    /// Ends a process. The kernel closes its connections: with a reset if data is unread, otherwise randomly with a reset or gracefully.
-    /// After a power loss nothing is closed, and the peers keep waiting.
+    /// Ends a process. The kernel closes its connections: with a reset if data is unread, otherwise randomly
+    /// with a reset or gracefully. After a power loss nothing is closed, and the peers keep waiting.
     pub(crate) fn kill(&mut self, timeline: &mut Timeline, node: NodeId, powered: bool) {
         let host = self.host_mut(node);
         host.generation = None;
@@ -277,8 +278,8 @@ impl NetworkState {
         }
     }
 
-    /// Moves received bytes into `buf` and returns their number, 0 at end of stream. Returns `None` and registers the waker if none have
-    /// arrived.
+    /// Moves received bytes into `buf` and returns their number, 0 at end of stream. Returns `None` and
+    /// registers the waker if none have arrived.
     pub(crate) fn read(
         &mut self,
         timeline: &mut Timeline,
@@ -319,8 +320,8 @@ impl NetworkState {
         Ok(Some(read))
     }
 
-    /// Sends as much of `bufs` as the window allows and returns the number of bytes. Returns `None` and registers the waker if the window
-    /// is full.
+    /// Sends as much of `bufs` as the window allows and returns the number of bytes. Returns `None` and
+    /// registers the waker if the window is full.
     pub(crate) fn write(
         &mut self,
         timeline: &mut Timeline,
@@ -648,7 +649,8 @@ impl NetworkFaults {
         self.with(|network, _| network.writes.get(&node).copied().unwrap_or(0))
     }
 
-    /// Blocks all traffic from `from` to `to`, including acknowledgements. The other direction is not affected.
+    /// Blocks all traffic from `from` to `to`, including acknowledgements. The other direction is not
+    /// affected.
     pub fn block(&self, from: NodeId, to: NodeId) {
         self.with(|network, _| network.blocked.insert((from, to)));
     }

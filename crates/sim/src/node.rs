@@ -56,7 +56,8 @@ impl<T> Task<T> {
         self.result.borrow().is_some()
     }
 
-    /// Takes the result. `None` if the future has not finished, the result was taken, or the process died first.
+    /// Takes the result. `None` if the future has not finished, the result was taken, or the process died
+    /// first.
     pub fn take(&self) -> Option<T> {
         self.result.borrow_mut().take()
     }
@@ -226,8 +227,9 @@ impl Process {
 
 /// Detects that all tasks of a process are idle.
 ///
-/// At that point the runtime is about to park its thread. The park hook wakes the future that drives the process, which then returns. tokio
-/// does not auto-advance its clock after a wakeup, so only the world advances it.
+/// At that point the runtime is about to park its thread. The park hook wakes the future that drives the
+/// process, which then returns. tokio does not auto-advance its clock after a wakeup, so only the world
+/// advances it.
 #[derive(Default)]
 struct Idle {
     reached: AtomicBool,
@@ -284,8 +286,8 @@ pub(crate) fn enter(id: NodeId) -> impl Drop {
     Turn
 }
 
-/// Installs a hook that reports panics to the world, including those caught before they reach tokio. In production a panic in a task ends
-/// the process, whereas tokio only ends the task.
+/// Installs a hook that reports panics to the world, including those caught before they reach tokio. In
+/// production a panic in a task ends the process, whereas tokio only ends the task.
 fn install_panic_hook() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {

@@ -6,8 +6,8 @@ use std::time::Duration;
 /// The parameters of a world.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// All events happen at multiples of this time. A coarser tick batches more events per step and simulates faster. Empty ticks cost
-    /// nothing.
+    /// All events happen at multiples of this time. A coarser tick batches more events per step and simulates
+    /// faster. Empty ticks cost nothing.
     pub tick: Duration,
     /// The properties of links that have no setting of their own.
     pub link: Link,
@@ -19,8 +19,8 @@ pub struct Options {
     pub stream_capacity: usize,
     /// The wall clocks at the start of the world, in Unix milliseconds.
     pub wall_start_ms: u64,
-    /// The world panics if a node's local tasks are polled more often than this at one instant, which indicates an endless loop. Loops in
-    /// `tokio::spawn` tasks are not detected.
+    /// The world panics if a node's local tasks are polled more often than this at one instant, which
+    /// indicates an endless loop. Loops in `tokio::spawn` tasks are not detected.
     pub polls_per_turn_max: u32,
 }
 
@@ -45,7 +45,8 @@ pub struct Link {
     pub latency: RangeInclusive<Duration>,
     /// Bytes per second of one stream; `None` for no limit.
     pub bandwidth: Option<u64>,
-    /// The fraction of segments (0 to 1) that are lost. TCP retransmits them after 200 ms, twice that if lost again, and so on.
+    /// The fraction of segments (0 to 1) that are lost. TCP retransmits them after 200 ms, twice that if lost
+    /// again, and so on.
     pub loss: f64,
     /// The fraction of segments (0 to 1) that reset the connection at both endpoints.
     pub reset: f64,

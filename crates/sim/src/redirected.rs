@@ -1,9 +1,10 @@
 //! A caching client that receives its invalidations on a second connection (CLIENT TRACKING ... REDIRECT).
 //!
-//! Nothing orders the two connections, so the client caches a reply only if no invalidation for the key arrived since the request. The
-//! server guarantees that the invalidations for the state behind a reply precede the reply to any later command on the redirect connection.
-//! The client therefore sends a PING there after a reply. A value that is still cached when the PING returns was current up to the state of
-//! that reply. Once the cluster is idle, this covers every change.
+//! Nothing orders the two connections, so the client caches a reply only if no invalidation for the key
+//! arrived since the request. The server guarantees that the invalidations for the state behind a reply
+//! precede the reply to any later command on the redirect connection. The client therefore sends a PING there
+//! after a reply. A value that is still cached when the PING returns was current up to the state of that
+//! reply. Once the cluster is idle, this covers every change.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -143,7 +144,8 @@ impl RedirectingClient {
         self.send(&["MGET", "t:clock", key], Pending::Get { key: key.to_owned(), keeps });
     }
 
-    /// Sends a PING on the redirect connection. Its reply confirms that the invalidations for all replies so far have arrived.
+    /// Sends a PING on the redirect connection. Its reply confirms that the invalidations for all replies so
+    /// far have arrived.
     pub fn sync(&mut self) {
         let stale = self.stale.iter().map(|(key, at)| (key.clone(), *at)).collect();
         self.send_redirect(&["PING"], PendingRedirect::Ping { state: self.newest_seen, stale });
@@ -206,8 +208,8 @@ impl RedirectingClient {
                 let still = |(key, at): &&(String, Duration)| self.stale.get(key) == Some(at);
                 if let Some((key, at)) = stale.iter().find(still) {
                     let what = format!(
-                        "client {} of node {} ({:?}) caches {:?} for {key}, which its node contradicted at {at:?}; the redirect \
-                         connection got no invalidation",
+                        "client {} of node {} ({:?}) caches {:?} for {key}, which its node contradicted at \
+                         {at:?}; the redirect connection got no invalidation",
                         self.id,
                         self.node,
                         self.options,
@@ -220,7 +222,8 @@ impl RedirectingClient {
         Ok(())
     }
 
-    /// Sends the rest of the setup once the redirect connection's id is known. It subscribes before tracking starts.
+    /// Sends the rest of the setup once the redirect connection's id is known. It subscribes before tracking
+    /// starts.
     fn start_tracking(&mut self, redirect_id: &str) {
         if !self.options.redirect_resp3 {
             self.send_redirect(&["SUBSCRIBE", CHANNEL], PendingRedirect::Subscribe);

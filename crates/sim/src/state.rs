@@ -11,8 +11,8 @@ use crate::node::NodeId;
 use crate::options::Options;
 use crate::timeline::{Event, Timeline};
 
-/// The shared state behind a mutex. Everything runs on one thread, so it is never contended; it exists because the `env` traits are `Send +
-/// Sync`.
+/// The shared state behind a mutex. Everything runs on one thread, so it is never contended; it exists
+/// because the `env` traits are `Send + Sync`.
 ///
 /// A node's wakers, completions and streams must not be called or dropped while the mutex is locked.
 pub(crate) struct SharedState {

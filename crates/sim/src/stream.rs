@@ -179,7 +179,8 @@ impl ClientStream {
         Ok(Self { stream, unsent: Vec::new(), received: Vec::new(), ended: None })
     }
 
-    /// Sends bytes. Any that do not fit the window are sent by a later call of this method or of [`received`](Self::received).
+    /// Sends bytes. Any that do not fit the window are sent by a later call of this method or of
+    /// [`received`](Self::received).
     pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
         self.unsent.extend_from_slice(bytes.as_ref());
         self.flush();
@@ -212,7 +213,8 @@ impl ClientStream {
         }
     }
 
-    /// How the connection closed, if it has: by the peer, or with an error. Earlier bytes can still be [`received`](Self::received).
+    /// How the connection closed, if it has: by the peer, or with an error. Earlier bytes can still be
+    /// [`received`](Self::received).
     pub fn ended(&mut self) -> Option<&io::Result<()>> {
         let more = self.received();
         self.received = more;

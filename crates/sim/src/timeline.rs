@@ -52,8 +52,8 @@ impl Timeline {
         time.next_multiple_of(self.tick)
     }
 
-    /// Schedules `event` for the first tick at or after `time`, but never for the current tick. Every delivery takes time, so each step of
-    /// the world terminates.
+    /// Schedules `event` for the first tick at or after `time`, but never for the current tick. Every
+    /// delivery takes time, so each step of the world terminates.
     pub(crate) fn schedule(&mut self, time: u64, event: Event) {
         let time = self.tick_at(time.max(self.now + 1));
         self.events.push(Reverse((time, self.sequence, event)));

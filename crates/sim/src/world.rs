@@ -22,10 +22,12 @@ use crate::timeline::{generator, nanos};
 /// The range of a machine's uptime when the world is created, or after a power loss.
 const UPTIME_NS: std::ops::Range<u64> = 10_000_000_000..100_000_000_000;
 
-/// Simulated machines on a network, on one thread and under one clock. See the [crate's documentation](crate).
+/// Simulated machines on a network, on one thread and under one clock. See the [crate's
+/// documentation](crate).
 ///
-/// Time advances only in the `run` methods. Each step first delivers all due events. It then runs the nodes that received an event or may
-/// have a due timer, in the order in which they were added. A node runs until it is idle; computation takes no simulated time.
+/// Time advances only in the `run` methods. Each step first delivers all due events. It then runs the nodes
+/// that received an event or may have a due timer, in the order in which they were added. A node runs until
+/// it is idle; computation takes no simulated time.
 ///
 /// A panic inside a node makes the world panic, with the seed in the message.
 pub struct World {
@@ -58,7 +60,8 @@ impl World {
         Duration::from_nanos(self.now_ns())
     }
 
-    /// A digest of all network deliveries and disk operations so far, with their times and contents. Equal digests mean equal histories.
+    /// A digest of all network deliveries and disk operations so far, with their times and contents. Equal
+    /// digests mean equal histories.
     pub fn trace_digest(&self) -> u64 {
         self.core.lock().timeline.digest()
     }
@@ -93,8 +96,8 @@ impl World {
         id
     }
 
-    /// Powers a machine on if necessary and starts a process that runs `main`. No other process may be running there. When `main` returns,
-    /// the process exits with all its tasks, connections and locks.
+    /// Powers a machine on if necessary and starts a process that runs `main`. No other process may be
+    /// running there. When `main` returns, the process exits with all its tasks, connections and locks.
     pub fn start<F: Future + 'static>(&mut self, id: NodeId, main: impl FnOnce(Env) -> F) -> Task<F::Output> {
         assert!(!self.is_running(id), "{} runs already", self.name(id));
         let now = self.now_ns();
@@ -133,8 +136,8 @@ impl World {
         self.process(id).spawn(future)
     }
 
-    /// Spawns a task in a node's process and runs the world until it finishes. Fails with `TimedOut` if that takes longer than `max` or the
-    /// process dies; the task keeps running if it can.
+    /// Spawns a task in a node's process and runs the world until it finishes. Fails with `TimedOut` if that
+    /// takes longer than `max` or the process dies; the task keeps running if it can.
     pub fn block_on<F: Future + 'static>(
         &mut self,
         id: NodeId,
@@ -171,16 +174,16 @@ impl World {
         (0..self.nodes.len()).map(NodeId::new)
     }
 
-    /// SIGKILL: the process dies, its writes survive, synced or not, and the kernel closes its connections. Does nothing if no process is
-    /// running.
+    /// SIGKILL: the process dies, its writes survive, synced or not, and the kernel closes its connections.
+    /// Does nothing if no process is running.
     pub fn crash(&mut self, id: NodeId) {
         if self.is_running(id) {
             self.end_process(id, "crash", true);
         }
     }
 
-    /// Cuts the machine's power: unsynced data may be lost, torn or kept. Peers are not notified. The machine responds again once a process
-    /// is [started](Self::start) on it.
+    /// Cuts the machine's power: unsynced data may be lost, torn or kept. Peers are not notified. The machine
+    /// responds again once a process is [started](Self::start) on it.
     pub fn power_loss(&mut self, id: NodeId) {
         self.end_process(id, "power loss", false);
         let now = self.now_ns();
@@ -189,13 +192,14 @@ impl World {
         self.nodes[id.index()].clock.boot(now, uptime);
     }
 
-    /// SIGSTOP: the process stops running and its disk I/O does not complete. Its clocks advance, and its machine still receives data.
+    /// SIGSTOP: the process stops running and its disk I/O does not complete. Its clocks advance, and its
+    /// machine still receives data.
     pub fn pause(&mut self, id: NodeId) {
         self.stop(id, Stop::Paused);
     }
 
-    /// Suspends the machine: like [`pause`](Self::pause), but its timers stop too. The monotonic clock (CLOCK_BOOTTIME) and the wall clock
-    /// advance.
+    /// Suspends the machine: like [`pause`](Self::pause), but its timers stop too. The monotonic clock
+    /// (CLOCK_BOOTTIME) and the wall clock advance.
     pub fn suspend(&mut self, id: NodeId) {
         let shown = self.node(id).clock.at(self.now_ns());
         self.stop(id, Stop::Suspended(shown));
@@ -214,8 +218,8 @@ impl World {
         state.disks[id.index()].resume(&mut state.timeline);
     }
 
-    /// Makes a machine's clocks run `ppm` parts per million fast (slow if negative; must be above -1 000 000). Timers and the wall clock
-    /// drift alike.
+    /// Makes a machine's clocks run `ppm` parts per million fast (slow if negative; must be above -1 000
+    /// 000). Timers and the wall clock drift alike.
     pub fn set_drift(&mut self, id: NodeId, ppm: i64) {
         let now = self.now_ns();
         self.nodes[id.index()].clock.set_drift(now, ppm);
@@ -246,7 +250,8 @@ impl World {
         self.run_until(|_| false, duration);
     }
 
-    /// Runs until `condition` is true, for at most `max`, and returns whether it is. The condition is polled after each step.
+    /// Runs until `condition` is true, for at most `max`, and returns whether it is. The condition is polled
+    /// after each step.
     pub fn run_until(&mut self, mut condition: impl FnMut(&Self) -> bool, max: Duration) -> bool {
         let end = self.now_ns() + nanos(max);
         loop {

@@ -11,7 +11,8 @@ use crate::simulation::{FaultKind, LEASES, Plan, REGISTERS, Report, log_if_asked
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The seeds of a test: QUORATE_SIM_SEEDS says how many instead of `default`, QUORATE_SIM_SEED which one alone.
+/// The seeds of a test: QUORATE_SIM_SEEDS says how many instead of `default`, QUORATE_SIM_SEED which one
+/// alone.
 fn seeds(default: u64) -> std::ops::Range<u64> {
     match (number("QUORATE_SIM_SEED"), number("QUORATE_SIM_SEEDS")) {
         (Some(seed), _) => seed..seed + 1,
@@ -48,8 +49,8 @@ fn simulate_chosen_seeds(default: u64, nth_seed: impl Fn(u64) -> u64, plan: impl
     }
     let [commands, acknowledged, not_applied, unknown] = total;
     eprintln!(
-        "{simulated:?} simulated; {commands} commands, {acknowledged} acknowledged, {not_applied} not applied, \
-         {unknown} unknown; slowest recovery {slowest:?}"
+        "{simulated:?} simulated; {commands} commands, {acknowledged} acknowledged, {not_applied} not \
+         applied, {unknown} unknown; slowest recovery {slowest:?}"
     );
     let alone = std::env::var_os("QUORATE_SIM_SEED").is_some();
     assert!(alone || acknowledged * 2 > commands, "a cluster that answers little proves little");
@@ -115,14 +116,17 @@ fn no_lost_ack_with_the_other_seeds() {
 /// Short and long simulation runs on 1 to 7 nodes. `make sim` and `make storms` execute many more of these.
 #[test]
 fn no_promise_is_broken() {
-    // Seed 4 has `everysec`, 6 has the load and faults for stale reads in a growing cluster, and 8 has three shards.
+    // Seed 4 has `everysec`, 6 has the load and faults for stale reads in a growing cluster, and 8 has three
+    // shards.
     simulate_chosen_seeds(3, |n| 4 + 2 * n, Plan::drawn);
 }
 
-/// The default layout of shards, which none of the seeds above draws. The operator also requests separate logs.
+/// The default layout of shards, which none of the seeds above draws. The operator also requests separate
+/// logs.
 #[test]
 fn no_promise_is_broken_when_shards_share_a_log() {
-    // Seed 3 has `everysec` and early requests. Seed 20 has `always`, and keeps one log for two thirds of the run.
+    // Seed 3 has `everysec` and early requests. Seed 20 has `always`, and keeps one log for two thirds of the
+    // run.
     simulate_chosen_seeds(
         2,
         |n| 3 + 17 * n,
@@ -147,7 +151,8 @@ fn searches_see_every_acknowledged_write() {
     }
 }
 
-/// The workload's commands succeed and find data for each type. Checking only errors and empty replies would prove little.
+/// The workload's commands succeed and find data for each type. Checking only errors and empty replies would
+/// prove little.
 #[test]
 #[ignore = "extended"]
 fn simulation_runs_reach_every_type() {
@@ -189,8 +194,8 @@ fn simulation_runs_reach_every_type() {
     assert!(guests > 500 && users > 50, "guests were answered {guests} times, users {users} times");
 }
 
-/// 43: a snapshot that did not fit on the disk was renamed into place. 50: a membership change that lost its leader never completed. 147:
-/// pending retries kept a node busy for as long as there was no leader.
+/// 43: a snapshot that did not fit on the disk was renamed into place. 50: a membership change that lost its
+/// leader never completed. 147: pending retries kept a node busy for as long as there was no leader.
 #[test]
 fn seeds_that_found_bugs() {
     for seed in [43, 50, 147] {

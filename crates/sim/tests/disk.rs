@@ -36,8 +36,8 @@ fn stored(env: &Env) -> u64 {
     u64::from_be_bytes(bytes[..].try_into().expect("eight bytes"))
 }
 
-/// Locks the data directory, creates a counter if there is none, increments it and reports the durable value. Every value is written, and
-/// every tenth is synced.
+/// Locks the data directory, creates a counter if there is none, increments it and reports the durable value.
+/// Every value is written, and every tenth is synced.
 async fn count(env: Env, durable: Rc<RefCell<u64>>) -> io::Result<()> {
     let dir = Path::new(DIR);
     env.disk.create_dir(dir)?;

@@ -1,4 +1,5 @@
-//! High latency between nodes, as with remote regions, a saturated link or a busy machine. A slow heartbeat is late, not lost (R55).
+//! High latency between nodes, as with remote regions, a saturated link or a busy machine. A slow heartbeat
+//! is late, not lost (R55).
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
 //! Validates the checkers with bugs that are injected one at a time. `tests/injected_bugs.py` lists them.
 //!
-//! Each scenario is a minimal trigger for one bug. It runs with the bug until a checker catches it, for a few seeds at most. The same seeds
-//! must pass without the bug. `make test` runs only the seed that catches the bug, without the bug. `make test-extended` runs the rest.
+//! Each scenario is a minimal trigger for one bug. It runs with the bug until a checker catches it, for a few
+//! seeds at most. The same seeds must pass without the bug. `make test` runs only the seed that catches the
+//! bug, without the bug. `make test-extended` runs the rest.
 
 mod active_regions;
 mod backups;
@@ -103,7 +104,8 @@ fn pass(scenarios: &[Scenario]) {
     }
 }
 
-/// Runs each scenario until its bug is caught; then, without the bug, those of the same seeds that [`pass`] does not run.
+/// Runs each scenario until its bug is caught; then, without the bug, those of the same seeds that [`pass`]
+/// does not run.
 #[allow(clippy::print_stdout, reason = "reports how each bug was detected")]
 fn prove(scenarios: &[Scenario], caught_by: impl Fn(Bug) -> Promise) {
     log_if_asked();

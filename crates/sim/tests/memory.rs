@@ -1,4 +1,5 @@
-//! A leader that is intermittently short of memory: all replicas evict the same keys and refuse the same commands (R12).
+//! A leader that is intermittently short of memory: all replicas evict the same keys and refuse the same
+//! commands (R12).
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const MS: Duration = Duration::from_millis(1);
 const LIMIT: u64 = 1 << 20;
 
-/// Above the limit by a few kilobytes for a fifth of a second out of every two: whatever may go has gone before it ends.
+/// Above the limit by a few kilobytes for a fifth of a second out of every two: whatever may go has gone
+/// before it ends.
 fn memory() -> u64 {
     if clock::wall_ms() / 200 % 10 == 7 { LIMIT + 3000 } else { LIMIT / 2 }
 }
@@ -55,11 +57,12 @@ fn any_line(c: &mut SimCluster) -> String {
     }
 }
 
-/// Clients on all nodes; the leader is killed on the way. How many commands were refused for memory, and how many keys
-/// the nodes evicted.
+/// Clients on all nodes; the leader is killed on the way. How many commands were refused for memory, and how
+/// many keys the nodes evicted.
 fn run(seed: u64, policy: &str) -> (u32, u64) {
     let mut c = cluster(seed, policy);
-    // However long the bootstrap took, the clients start between two shortages, and meet a whole one before and after the failover.
+    // However long the bootstrap took, the clients start between two shortages, and meet a whole one before
+    // and after the failover.
     c.run_for((550 * MS).saturating_sub(c.now()));
 
     let mut refused = 0;

@@ -1,5 +1,5 @@
-//! A majority of voters is recovering and may have lost log entries (R6, R8). The longest log wins, but only after all voters have
-//! responded.
+//! A majority of voters is recovering and may have lost log entries (R6, R8). The longest log wins, but only
+//! after all voters have responded.
 
 use std::path::Path;
 use std::time::Duration;
@@ -259,7 +259,8 @@ fn restarts_and_further_losses_while_asking_do_not_choose_a_shorter_log() {
             let pause = c.world().rng().u32(20..350) * MS;
             c.run_for(pause);
             let n = c.world().rng().usize(1..=3);
-            // A node that loses power while there is a leader returns with fewer entries than the leader knows it had (R5).
+            // A node that loses power while there is a leader returns with fewer entries than the leader
+            // knows it had (R5).
             if has_leader(&c) || c.world().rng().bool() {
                 c.crash(n);
             } else {
@@ -272,13 +273,15 @@ fn restarts_and_further_losses_while_asking_do_not_choose_a_shorter_log() {
         }
         assert!(c.run_until(has_leader, HEALING), "seed {seed}{}", c.describe());
         assert!(c.wait_until_equal_digests(HEALING), "seed {seed}{}", c.describe());
-        // What stood on a disk after the first loss was written again and fsynced by recovery: no later one takes it.
+        // What stood on a disk after the first loss was written again and fsynced by recovery: no later one
+        // takes it.
         let (value, kept) = (counter(&mut c, 1), load.at(longest.1));
         assert!(value >= kept, "seed {seed}: the counter is {value}, the longest log had {kept}");
     }
 }
 
-/// A node that lost its vote could also violate safety by acknowledging entries, so it does nothing until all voters have responded.
+/// A node that lost its vote could also violate safety by acknowledging entries, so it does nothing until all
+/// voters have responded.
 #[test]
 fn a_node_that_lost_its_vote_takes_no_part_before_all_voters_have_answered() {
     let mut c = SimCluster::new(3, 3);
@@ -315,7 +318,8 @@ async fn recover(env: Env) -> std::io::Result<unsafe_recovery::NewCluster> {
         .await
 }
 
-/// Unsafe recovery after a majority is lost for good: one data directory becomes a new cluster, even if the recovery is interrupted.
+/// Unsafe recovery after a majority is lost for good: one data directory becomes a new cluster, even if the
+/// recovery is interrupted.
 #[test]
 fn accepting_a_loss_is_safe_to_interrupt_and_to_repeat() {
     for seed in seeds(4) {

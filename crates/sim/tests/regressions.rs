@@ -7,8 +7,8 @@ use quorate_sim::{Link, Settings, SimCluster};
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The disk became full within a snapshot: the file got its name all the same, too short as it was, and the node could not
-/// be started again.
+/// The disk became full within a snapshot: the file got its name all the same, too short as it was, and the
+/// node could not be started again.
 #[test]
 fn a_snapshot_that_does_not_fit_on_the_disk_is_none() {
     let mut stopped = 0;
@@ -42,8 +42,8 @@ fn a_snapshot_that_does_not_fit_on_the_disk_is_none() {
     assert!(stopped > 1, "the disk was full in {stopped} cases only");
 }
 
-/// A follower lost power while receiving a snapshot, and restarted at once. The leader kept sending on the dead connection until TCP timed
-/// out after 30 s. Found by seed 4634.
+/// A follower lost power while receiving a snapshot, and restarted at once. The leader kept sending on the
+/// dead connection until TCP timed out after 30 s. Found by seed 4634.
 #[test]
 fn a_snapshot_on_its_way_to_a_node_that_loses_power_is_sent_again() {
     let settings = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "0");
@@ -80,8 +80,8 @@ fn a_snapshot_on_its_way_to_a_node_that_loses_power_is_sent_again() {
     }
 }
 
-/// A leader died between the two steps of a change of the voters: its successor never made the second one, and refused
-/// every other change because one was under way.
+/// A leader died between the two steps of a change of the voters: its successor never made the second one,
+/// and refused every other change because one was under way.
 #[test]
 fn a_change_of_the_voters_that_its_leader_does_not_live_to_end_is_ended() {
     let mut joint = 0;
@@ -121,7 +121,8 @@ fn a_change_of_the_voters_that_its_leader_does_not_live_to_end_is_ended() {
     assert!(joint > 0, "no leader was lost in the middle of a change");
 }
 
-/// A node repeats a removal that a change of the leader has interrupted. The new leader refused it because of its own first step.
+/// A node repeats a removal that a change of the leader has interrupted. The new leader refused it because of
+/// its own first step.
 #[test]
 fn a_repeated_removal_completes_its_interrupted_change_of_the_voters() {
     let mut repeated = 0;
@@ -147,9 +148,9 @@ fn a_repeated_removal_completes_its_interrupted_change_of_the_voters() {
     assert!(repeated > 0, "no leader has inherited the change");
 }
 
-/// Freshly started nodes of the released version do not know the other nodes' start counts yet, and admit an older copy of a data
-/// directory. The copy finds the record of its later start in the log. If it kept running, every write of its clients would be skipped as
-/// belonging to an earlier run.
+/// Freshly started nodes of the released version do not know the other nodes' start counts yet, and admit an
+/// older copy of a data directory. The copy finds the record of its later start in the log. If it kept
+/// running, every write of its clients would be skipped as belonging to an earlier run.
 #[test]
 fn an_older_copy_that_was_let_in_stops_when_it_finds_out() {
     let _as_released = quorate_inject::inject(Some(quorate_inject::Bug::StartsKnownOnceApplied));
@@ -180,9 +181,10 @@ fn an_older_copy_that_was_let_in_stops_when_it_finds_out() {
     assert!(found_out > 0, "no older copy was let in");
 }
 
-/// A voter returned with an older copy of its data directory. The only node that it could elect was lagging and did not know of its later
-/// start either, so the two elected a leader that lacked acknowledged writes. The third node was up and had rejected the copy. The copy
-/// must ask before it votes, and obey a rejection. Found by seed 3081.
+/// A voter returned with an older copy of its data directory. The only node that it could elect was lagging
+/// and did not know of its later start either, so the two elected a leader that lacked acknowledged writes.
+/// The third node was up and had rejected the copy. The copy must ask before it votes, and obey a rejection.
+/// Found by seed 3081.
 #[test]
 fn an_older_copy_that_any_node_knows_of_elects_no_leader() {
     for seed in 0..6 {
@@ -224,8 +226,8 @@ fn an_older_copy_that_any_node_knows_of_elects_no_leader() {
     }
 }
 
-/// A clone of a follower's data directory was started elsewhere, and the leader credited the acknowledgements of one process to the other.
-/// Found by seed 923.
+/// A clone of a follower's data directory was started elsewhere, and the leader credited the acknowledgements
+/// of one process to the other. Found by seed 923.
 #[test]
 fn a_dir_that_runs_twice_is_counted_once() {
     for seed in 0..6 {
@@ -253,8 +255,8 @@ fn a_dir_that_runs_twice_is_counted_once() {
     }
 }
 
-/// Stalls a follower `stalls` times, each with `probes` requests of the other follower outstanding. Then pauses the leader, and returns how
-/// long a write takes.
+/// Stalls a follower `stalls` times, each with `probes` requests of the other follower outstanding. Then
+/// pauses the leader, and returns how long a write takes.
 fn failover_after_stalls(seed: u64, stalls: u32, probes: u32) -> Duration {
     let mut c = SimCluster::new(seed, 3);
     c.run_for(SECOND + seed as u32 * 100 * MS);
@@ -285,8 +287,8 @@ fn failover_after_stalls(seed: u64, stalls: u32, probes: u32) -> Duration {
     c.now() - began
 }
 
-/// A node that resumed answered all outstanding requests late. Its peer took the delay for the round-trip time, and prolonged its election
-/// timeout when the leader failed.
+/// A node that resumed answered all outstanding requests late. Its peer took the delay for the round-trip
+/// time, and prolonged its election timeout when the leader failed.
 #[test]
 fn stalls_of_a_node_do_not_prolong_the_next_failover() {
     let took = [(1, 3), (4, 1)]

@@ -186,7 +186,8 @@ fn what_waitaof_counts_survives_a_loss_of_power() {
     assert!(lost > 0, "without it nothing was lost either: the test proves nothing");
 }
 
-/// The node asks the replicas again and again. Some of these timeouts leave the last request no time for an answer.
+/// The node asks the replicas again and again. Some of these timeouts leave the last request no time for an
+/// answer.
 #[test]
 fn waitaof_that_times_out_counts_the_replica_that_has_answered() {
     let mut c = SimCluster::new(1, 3);

@@ -69,7 +69,9 @@ fn commands_and_transactions_touch_keys_of_any_shards() {
         ("SUNIONSTORE s3 s1 s2", "4"),
         ("SINTER s1 s2", "[2, 3]"),
         (
-            "EVAL redis.call('set','q1','v');redis.call('set','q2','w');return{redis.call('get','q1'),redis.call('get','d')} 0",
+            "EVAL \
+             redis.call('set','q1','v');redis.call('set','q2','w');return{redis.call('get','q1'),redis.call('get','d')} \
+             0",
             "[v, 4]",
         ),
         ("GET q2", "w"),

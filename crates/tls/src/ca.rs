@@ -56,9 +56,11 @@ fn issue_node_certificates(TlsInit { dir, hosts }: &TlsInit) -> anyhow::Result<(
         issue(dir, name, params, &issuer)?;
     }
     println(&format!(
-        "Give each node its certificate, its key and {CA_CERT}, and start it with\n\n  --set tls-port=6380 --set tls-cert-file={dir}/HOST.crt \
-         --set tls-key-file={dir}/HOST.key --set tls-ca-cert-file={dir}/{CA_CERT} --set tls-auth-clients=no\n\nKeep {CA_KEY} off the nodes: \
-         anyone who has it can issue trusted certificates.",
+        "Give each node its certificate, its key and {CA_CERT}, and start it with\n\
+         \n  --set tls-port=6380 --set tls-cert-file={dir}/HOST.crt --set tls-key-file={dir}/HOST.key --set \
+         tls-ca-cert-file={dir}/{CA_CERT} --set tls-auth-clients=no\n\
+         \n\
+         Keep {CA_KEY} off the nodes: anyone who has it can issue trusted certificates.",
         dir = dir.display()
     ));
     Ok(())

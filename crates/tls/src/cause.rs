@@ -16,7 +16,8 @@ fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Whether the peer has sent a fatal alert. In TLS 1.3 a client learns only with its first read that its certificate was refused.
+/// Whether the peer has sent a fatal alert. In TLS 1.3 a client learns only with its first read that its
+/// certificate was refused.
 pub(crate) fn is_alert(error: &io::Error) -> bool {
     matches!(tls_error(error), Some(Error::AlertReceived(_)))
 }
@@ -52,7 +53,8 @@ pub(crate) fn of_tls(error: &Error, ca: &str) -> String {
         Error::InvalidMessage(_) => "it does not speak TLS".to_owned(),
         Error::PeerIncompatible(why) => {
             format!(
-                "it offers no TLS version (tls-protocols), cipher or signature scheme that is enabled here ({why:?})"
+                "it offers no TLS version (tls-protocols), cipher or signature scheme that is enabled here \
+                 ({why:?})"
             )
         }
         error => error.to_string(),
@@ -64,21 +66,27 @@ fn of_certificate(error: &CertificateError, ca: &str) -> String {
     match error {
         CertificateError::UnknownIssuer => format!("is neither signed by a CA in {ca} nor listed there"),
         CertificateError::BadSignature => {
-            format!("has a wrong signature: the certificate in {ca} with the name of its issuer has another key")
+            format!(
+                "has a wrong signature: the certificate in {ca} with the name of its issuer has another key"
+            )
         }
         CertificateError::ExpiredContext { not_after, .. } => format!("expired at {}", time(not_after)),
         CertificateError::NotValidYetContext { not_before, .. } => {
             format!("is not valid before {}: check the clocks", time(not_before))
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let names: String = presented.join(", ").chars().filter(|c| !c.is_control()).take(NAMES_CHARS_MAX).collect();
+            let names: String =
+                presented.join(", ").chars().filter(|c| !c.is_control()).take(NAMES_CHARS_MAX).collect();
             format!(
-                "is not valid for {}, only for [{names}]: connect by such a name, or reissue it with this one as a subjectAltName",
+                "is not valid for {}, only for [{names}]: connect by such a name, or reissue it with this \
+                 one as a subjectAltName",
                 expected.to_str()
             )
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "lacks an extended key usage: a server needs serverAuth, a client clientAuth, a node with tls-cluster both".to_owned()
+            "lacks an extended key usage: a server needs serverAuth, a client clientAuth, a node with \
+             tls-cluster both"
+                .to_owned()
         }
         CertificateError::UnsupportedSignatureAlgorithmContext { .. }
         | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {

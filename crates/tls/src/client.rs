@@ -65,8 +65,8 @@ impl TlsOptions {
     }
 }
 
-/// The configuration of an HTTPS client that trusts the system's CAs and the certificates in a file. With `needs_trust`, it is an error if
-/// there are none.
+/// The configuration of an HTTPS client that trusts the system's CAs and the certificates in a file. With
+/// `needs_trust`, it is an error if there are none.
 pub fn https_config(file: Option<&Path>, needs_trust: bool) -> anyhow::Result<ClientConfig> {
     let mut trusted = file.map(ca_file).transpose().map_err(anyhow::Error::msg)?.unwrap_or_default();
     trusted.extend(rustls_native_certs::load_native_certs().certs);
@@ -86,8 +86,8 @@ fn system_trust() -> anyhow::Result<Trust> {
     let trust = Trust::new(found.certs);
     ensure!(
         !trust.is_empty(),
-        "the system's trust store has no CA certificate{why}: install the package ca-certificates, or name the CA with --cacert FILE \
-         or with ?cacert=FILE in the URL"
+        "the system's trust store has no CA certificate{why}: install the package ca-certificates, or name \
+         the CA with --cacert FILE or with ?cacert=FILE in the URL"
     );
     Ok(trust)
 }

@@ -1,6 +1,7 @@
 //! Client certificates on the HTTP port, which are verified after the handshake.
 //!
-//! A health probe or a scraper may present no certificate, or one from another CA. It is then served as a caller without a certificate.
+//! A health probe or a scraper may present no certificate, or one from another CA. It is then served as a
+//! caller without a certificate.
 
 use std::sync::Arc;
 
@@ -9,7 +10,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-/// The handshake proves only that the caller has the key of its certificate. [`Self::verify`] verifies the chain.
+/// The handshake proves only that the caller has the key of its certificate. [`Self::verify`] verifies the
+/// chain.
 #[derive(Debug)]
 pub(crate) struct DeferredVerifier(pub(crate) Arc<dyn ClientCertVerifier>);
 

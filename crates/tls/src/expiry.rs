@@ -66,8 +66,9 @@ pub(crate) struct CaExpiry {
 }
 
 impl CaExpiry {
-    /// The one of these certificates whose warning begins first. A copy with the same subject and key and a later expiry replaces a certificate,
-    /// except an intermediate CA in one of the `chains` that the node sends: peers verify the copy that they receive.
+    /// The one of these certificates whose warning begins first. A copy with the same subject and key and a
+    /// later expiry replaces a certificate, except an intermediate CA in one of the `chains` that the node
+    /// sends: peers verify the copy that they receive.
     pub(crate) fn first_of(
         certificates: &[CertificateDer<'_>],
         chains: [&[CertificateDer<'_>]; 2],

@@ -1,7 +1,8 @@
 //! Rate-limited logging of failed handshakes.
 //!
-//! The first failure of a host with a given cause is logged at once. Its repetitions are counted and logged as one line at the end of the
-//! minute. Each kind of connection has its own limit, so a flood of clients does not hide a node.
+//! The first failure of a host with a given cause is logged at once. Its repetitions are counted and logged
+//! as one line at the end of the minute. Each kind of connection has its own limit, so a flood of clients
+//! does not hide a node.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -9,7 +10,8 @@ use std::time::Duration;
 
 /// How often [`flush`] is called.
 pub(crate) const PERIOD: Duration = Duration::from_secs(60);
-/// The number of distinct (host, cause) pairs that are logged per period and kind. Further ones are only counted.
+/// The number of distinct (host, cause) pairs that are logged per period and kind. Further ones are only
+/// counted.
 const DISTINCT_MAX: usize = 32;
 
 /// One per process, like the log itself.

@@ -16,10 +16,11 @@
 //! | [`client`] | TLS for the subcommands and the proxy |
 //! | [`ca`] | `quorate tls`, a minimal private CA |
 //!
-//! The files are reloaded when they change (checked every 10 seconds), at SIGHUP and at CONFIG SET. Valid files apply to new connections.
-//! Invalid ones are logged, and the previous configuration stays in use.
+//! The files are reloaded when they change (checked every 10 seconds), at SIGHUP and at CONFIG SET. Valid
+//! files apply to new connections. Invalid ones are logged, and the previous configuration stays in use.
 //!
-//! Handshakes run on a dedicated thread (R107). At 1 ms each, 1,000 clients that connect at once would otherwise block Raft heartbeats.
+//! Handshakes run on a dedicated thread (R107). At 1 ms each, 1,000 clients that connect at once would
+//! otherwise block Raft heartbeats.
 
 pub mod ca;
 mod cause;
@@ -88,7 +89,8 @@ struct Current {
 }
 
 impl Tls {
-    /// Loads the files that the parameters name. `encode_refusal` encodes the reason for a node that connects without TLS.
+    /// Loads the files that the parameters name. `encode_refusal` encodes the reason for a node that connects
+    /// without TLS.
     ///
     /// # Errors
     /// If a file is missing or invalid.
@@ -138,7 +140,8 @@ impl Tls {
         let loaded = Material::load(&self.parameters);
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
         let is_new = std::mem::replace(&mut current.stamp, stamp) != Stamp::default();
-        // The CA's clock may be ahead. Unless the operator forces the reload, the old certificate stays in use until the new one is valid.
+        // The CA's clock may be ahead. Unless the operator forces the reload, the old certificate stays in
+        // use until the new one is valid.
         if let (Ok(Some(new)), Some(old)) = (&loaded, &current.material)
             && !force
             && new.not_before() > now_s()
@@ -185,7 +188,8 @@ impl Tls {
         material.validity.iter().map(expiry::Validity::renewal_due).chain(of_ca).min()
     }
 
-    /// A warning if the certificate or a CA expires soon or has expired, or if the certificate is not valid yet.
+    /// A warning if the certificate or a CA expires soon or has expired, or if the certificate is not valid
+    /// yet.
     pub fn warning(&self) -> Option<String> {
         let (material, now) = (self.material()?, now_s());
         let own = material.validity.iter().find_map(|validity| validity.warning(now));
@@ -205,7 +209,8 @@ impl Tls {
         Ok(Box::new(accepted.await.inspect_err(|error| log_failure(link, from, error))?))
     }
 
-    /// Completes the handshake of an HTTP caller. Also returns whether the caller has presented a valid client certificate.
+    /// Completes the handshake of an HTTP caller. Also returns whether the caller has presented a valid
+    /// client certificate.
     pub async fn accept_http(&self, stream: Stream, from: SocketAddr) -> io::Result<(Stream, bool)> {
         let material = self.material();
         let accepted = self.run_handshake(async move {
@@ -261,8 +266,8 @@ impl Tls {
     }
 }
 
-/// The server's side of a handshake. Fails with [`io::ErrorKind::ConnectionAborted`] if the peer closes the connection before its
-/// ClientHello, as a port probe does.
+/// The server's side of a handshake. Fails with [`io::ErrorKind::ConnectionAborted`] if the peer closes the
+/// connection before its ClientHello, as a port probe does.
 async fn handshake(config: Arc<ServerConfig>, stream: Stream) -> io::Result<server::TlsStream<Stream>> {
     match LazyConfigAcceptor::new(Acceptor::default(), stream).await {
         Ok(hello) => hello.into_stream(config).await,
@@ -278,8 +283,8 @@ fn log_failure(link: Link, from: SocketAddr, error: &io::Error) {
     }
 }
 
-/// Logs a failed handshake with the node at `addr`, and returns an error that explains it. `ca` names the setting with the trusted
-/// certificates.
+/// Logs a failed handshake with the node at `addr`, and returns an error that explains it. `ca` names the
+/// setting with the trusted certificates.
 fn dial_failure(addr: &str, error: &io::Error, ca: &str) -> io::Error {
     let cause = cause::of(error, ca);
     failures::record(Link::ToNode, addr, &cause);

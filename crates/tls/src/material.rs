@@ -84,7 +84,8 @@ impl Material {
         };
         let asks = ClientCertMode::of(parameters);
         if trust.is_empty() && (asks == ClientCertMode::Required || between_nodes) {
-            let why = "it is needed to judge certificates: of clients (unless tls-auth-clients no), and of nodes (tls-cluster)";
+            let why = "it is needed to judge certificates: of clients (unless tls-auth-clients no), and of \
+                       nodes (tls-cluster)";
             return Err((CA_FILE, why.into()));
         }
         let versions = versions(&parameters(PROTOCOLS))?;

@@ -23,8 +23,8 @@ use crate::{HANDSHAKE_TIMEOUT, PeerKind, Tls, cause, dial_failure};
 
 /// The maximum number of concurrent handshakes. Further connections wait in the listen backlog.
 const HANDSHAKES_MAX: usize = 1024;
-/// How long to use plaintext with a node that did not speak TLS. TLS is then tried again, because the node may have restarted and require
-/// it.
+/// How long to use plaintext with a node that did not speak TLS. TLS is then tried again, because the node
+/// may have restarted and require it.
 const TLS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Distinguishes TLS from a plaintext bus handshake. A TLS handshake record begins with this byte.
 const HANDSHAKE: u8 = 0x16;
@@ -32,7 +32,8 @@ const HANDSHAKE: u8 = 0x16;
 const PLAIN: u8 = 0x80;
 
 /// The refusal that is sent to a node that connects without TLS.
-const TLS_REQUIRED: &str = "it requires TLS (tls-cluster yes): set tls-cluster on this node, with a certificate that the other nodes trust";
+const TLS_REQUIRED: &str = "it requires TLS (tls-cluster yes): set tls-cluster on this node, with a \
+     certificate that the other nodes trust";
 
 /// Wraps a plain network, and encrypts connections as `tls-port` and `tls-cluster` require.
 pub struct TlsNetwork {
@@ -74,7 +75,8 @@ impl TlsNetwork {
         }
         match self.tls.connect(stream, addr).await {
             Err(error) if encryption == BusTlsMode::Both => {
-                // A node that is stopping also aborts the handshake. So it counts as plaintext only if it accepts a new connection.
+                // A node that is stopping also aborts the handshake. So it counts as plaintext only if it
+                // accepts a new connection.
                 self.plain.connect_with(addr, watch).await.inspect(|_| self.mark_plain(addr, &error))
             }
             connected => connected.map_err(|error| dial_failure(addr, &error, CA_FILE)),
@@ -150,7 +152,8 @@ impl Network for TlsNetwork {
     }
 }
 
-/// Yields connections whose handshake is complete. Handshakes run concurrently, so a slow peer delays no other.
+/// Yields connections whose handshake is complete. Handshakes run concurrently, so a slow peer delays no
+/// other.
 struct TlsListener {
     listener: Box<dyn Listener>,
     tls: Arc<Tls>,
@@ -174,7 +177,8 @@ impl Listener for TlsListener {
                             match accept_handshake(&tls, stream, peer_kind, from).await {
                                 Ok(stream) => Some((stream, from)),
                                 Err(error) => {
-                                    tracing::debug!(%from, %error, "the handshake of an inbound connection failed");
+                                    tracing::debug!(%from, %error, "the handshake of an inbound connection \
+                                         failed");
                                     None
                                 }
                             }

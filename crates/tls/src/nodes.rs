@@ -1,8 +1,9 @@
 //! Certificate verification between nodes.
 //!
-//! The cluster secret authenticates members (`quorate_replica::Secret`), and certificates only prevent eavesdropping. Host names in a
-//! certificate are therefore ignored, since addresses change. An expired certificate is accepted for a grace period, with an error in the
-//! log, so that a failover is not the first sign that nodes can no longer connect (R106).
+//! The cluster secret authenticates members (`quorate_replica::Secret`), and certificates only prevent
+//! eavesdropping. Host names in a certificate are therefore ignored, since addresses change. An expired
+//! certificate is accepted for a grace period, with an error in the log, so that a failover is not the first
+//! sign that nodes can no longer connect (R106).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +24,8 @@ const GRACE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// How often that is logged.
 const LOGGED_EVERY_S: u64 = 3600;
 
-/// Verifies a chain at the time `now`. One that has expired within the grace period is verified at the last second of its validity.
+/// Verifies a chain at the time `now`. One that has expired within the grace period is verified at the last
+/// second of its validity.
 fn with_grace<T>(
     end: &CertificateDer<'_>,
     now: UnixTime,
@@ -45,7 +47,8 @@ fn with_grace<T>(
     if at < now && now.as_secs() >= LOGGED.load(Ordering::Relaxed) + LOGGED_EVERY_S {
         LOGGED.store(now.as_secs(), Ordering::Relaxed);
         tracing::error!(
-            "the certificate of another node ({:?}) expired at {}. Nodes accept it for 30 days, then that node is cut off: renew it",
+            "the certificate of another node ({:?}) expired at {}. Nodes accept it for 30 days, then that \
+             node is cut off: renew it",
             common_name(end).unwrap_or_default(),
             date(at.as_secs().cast_signed())
         );

@@ -1,4 +1,5 @@
-//! The `tls-*` parameters. They arrive as text, so that the subcommands' client does not depend on the crates of a node.
+//! The `tls-*` parameters. They arrive as text, so that the subcommands' client does not depend on the crates
+//! of a node.
 
 use std::path::PathBuf;
 

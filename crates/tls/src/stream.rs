@@ -36,7 +36,8 @@ impl EncryptedStream {
         Ok(Self { stream, secured: TlsPeer { name, binding }, dialed: None })
     }
 
-    /// Marks the stream as outbound to `addr`. If that node rejects this side's certificate, the first read reports a failed handshake.
+    /// Marks the stream as outbound to `addr`. If that node rejects this side's certificate, the first read
+    /// reports a failed handshake.
     pub(crate) fn dialed(self, addr: &str) -> Self {
         Self { dialed: Some(addr.into()), ..self }
     }
@@ -67,7 +68,8 @@ impl AsyncRead for EncryptedStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.stream).poll_read(cx, buf) {
-            // Many clients close without sending close_notify. Truncation is still detected, because commands are length-prefixed.
+            // Many clients close without sending close_notify. Truncation is still detected, because commands
+            // are length-prefixed.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
             Poll::Ready(Err(error)) => Poll::Ready(Err(match &self.dialed {
                 Some(addr) if cause::is_alert(&error) => dial_failure(addr, &error, CA_FILE),

@@ -1,13 +1,15 @@
 //! The trusted certificates of a node or a subcommand, and the verification of peers against them.
 //!
-//! rustls verifies ordinary chains. This module verifies three kinds of certificate that OpenSSL, and so Redis, accepts and rustls does not:
+//! rustls verifies ordinary chains. This module verifies three kinds of certificate that OpenSSL, and so
+//! Redis, accepts and rustls does not:
 //!
 //! - One that is itself in the CA file, byte for byte. This is the usual self-signed certificate.
 //! - One of version 1.
 //! - One that is marked as a CA, which `openssl req -x509` does by default.
 //!
-//! The last two need the signature of a CA that is itself in the CA file and has no name constraints. All three are checked for their validity
-//! period, their extended key usage and their name, and the peer proves that it has the key.
+//! The last two need the signature of a CA that is itself in the CA file and has no name constraints. All
+//! three are checked for their validity period, their extended key usage and their name, and the peer proves
+//! that it has the key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,20 +31,23 @@ use crate::x509::{self, is_self_issued, is_version_1, parse};
 
 /// A chain is not completed beyond this many certificates.
 const CHAIN_MAX: usize = 8;
-/// A larger set of trusted certificates is taken for a bundle of public CAs, some of which always expire soon.
+/// A larger set of trusted certificates is taken for a bundle of public CAs, some of which always expire
+/// soon.
 const OWN_CAS_MAX: usize = 20;
 
-/// A certificate that is accepted only if a trusted CA issued it directly, which is not the case. Each text follows "its certificate".
+/// A certificate that is accepted only if a trusted CA issued it directly, which is not the case. Each text
+/// follows "its certificate".
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unverifiable {
     #[error(
-        "is of X.509 version 1, which is accepted only from a CA that is itself in the CA file and has no name constraints: add \
-         that CA, or reissue the certificate as version 3 (openssl x509 -req -extfile, with a subjectAltName)"
+        "is of X.509 version 1, which is accepted only from a CA that is itself in the CA file and has no \
+         name constraints: add that CA, or reissue the certificate as version 3 (openssl x509 -req -extfile, \
+         with a subjectAltName)"
     )]
     Version1,
     #[error(
-        "is marked as a CA, which is accepted only from a CA that is itself in the CA file and has no name constraints: add that \
-         CA, or reissue the certificate with basicConstraints=CA:FALSE"
+        "is marked as a CA, which is accepted only from a CA that is itself in the CA file and has no name \
+         constraints: add that CA, or reissue the certificate with basicConstraints=CA:FALSE"
     )]
     MarkedAsCa,
 }
@@ -108,7 +113,8 @@ impl Trust {
         while chain.len() < CHAIN_MAX {
             let Some(last) = chain.last().and_then(parse) else { return };
             let issuers = self.issuers(&last).filter(|issuer| self.has_signed(issuer, &last).is_ok());
-            // A root ends the chain. It is preferred to a cross-signed copy of itself, and a renewed CA to its old copy.
+            // A root ends the chain. It is preferred to a cross-signed copy of itself, and a renewed CA to
+            // its old copy.
             let valid = issuers.filter(|issuer| check_validity(issuer, now).is_ok());
             let issuer =
                 valid.max_by_key(|issuer| (is_self_issued(issuer), issuer.validity().not_after.timestamp()));
@@ -121,7 +127,8 @@ impl Trust {
         }
     }
 
-    /// The certificates besides its own whose expiry concerns a node with these chains: the issuers, and the trusted certificates.
+    /// The certificates besides its own whose expiry concerns a node with these chains: the issuers, and the
+    /// trusted certificates.
     pub(crate) fn authorities(
         &self,
         chains: [&[CertificateDer<'static>]; 2],
@@ -211,7 +218,8 @@ impl Trust {
         Err(error)
     }
 
-    /// The common name counts only where the certificate has no subjectAltName and is of version 1 or trusted itself.
+    /// The common name counts only where the certificate has no subjectAltName and is of version 1 or trusted
+    /// itself.
     fn check_name(&self, end: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), Error> {
         let by_common_name = parse(end).is_some_and(|certificate| {
             matches!(certificate.subject_alternative_name(), Ok(None))
@@ -258,8 +266,8 @@ impl Trust {
     }
 }
 
-/// Whether a certificate in the CA file may sign others. Otherwise it is trusted only as itself. Old roots have no extensions and are
-/// self-issued.
+/// Whether a certificate in the CA file may sign others. Otherwise it is trusted only as itself. Old roots
+/// have no extensions and are self-issued.
 fn may_sign(certificate: &X509Certificate<'_>) -> bool {
     let is_root = certificate.subject().as_raw() == certificate.issuer().as_raw();
     let is_ca =

@@ -1,4 +1,5 @@
-//! `quorate torture --regions 3`: active-active regions under the workload of [`MergeHistory`]. Regions are numbered from 1.
+//! `quorate torture --regions 3`: active-active regions under the workload of [`MergeHistory`]. Regions are
+//! numbered from 1.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;

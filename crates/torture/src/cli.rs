@@ -78,7 +78,8 @@ pub struct Torture {
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub seconds: u64,
 
-    /// Number of regions, joined by a proxy with a round trip of 100 ms. Two are a primary and a standby; more are active-active
+    /// Number of regions, joined by a proxy with a round trip of 100 ms. Two are a primary and a standby;
+    /// more are active-active
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=5))]
     pub regions: u16,
 
@@ -114,7 +115,8 @@ pub struct Torture {
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub clients: u16,
 
-    /// Seed for the fault schedule and the workload. Process timing still varies [default: random, and printed]
+    /// Seed for the fault schedule and the workload. Process timing still varies [default: random, and
+    /// printed]
     #[arg(long, value_name = "N")]
     pub seed: Option<u64>,
 

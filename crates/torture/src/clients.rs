@@ -1,4 +1,5 @@
-//! The clients, which run a mixed workload through all nodes and record its history. A failed operation is never retried.
+//! The clients, which run a mixed workload through all nodes and record its history. A failed operation is
+//! never retried.
 #![allow(clippy::disallowed_methods, reason = "the clients are real threads that sleep")]
 
 use std::collections::BTreeMap;
@@ -14,7 +15,8 @@ use crate::history::{Answer, Call, Event};
 use crate::keys::{self, ACCOUNTS};
 use crate::target::{ErrorCodes, Route};
 
-/// The client timeouts. Each connection picks one: much shorter than a node's `write-timeout` (5 s), or longer.
+/// The client timeouts. Each connection picks one: much shorter than a node's `write-timeout` (5 s), or
+/// longer.
 const CLIENT_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(8)];
 /// The pause after a refusal or a failed connection.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -99,7 +101,8 @@ pub(crate) struct ClientHistory {
     pub(crate) events: Vec<Event>,
     /// The number of errors, by error code.
     pub(crate) errors: BTreeMap<String, u64>,
-    /// Replies that a client cannot interpret: errors that mean neither "not applied" nor "may be applied", and replies of the wrong type.
+    /// Replies that a client cannot interpret: errors that mean neither "not applied" nor "may be applied",
+    /// and replies of the wrong type.
     pub(crate) unexpected: Vec<String>,
 }
 
@@ -269,7 +272,8 @@ pub(crate) struct Requester<'a> {
 }
 
 impl Requester<'_> {
-    /// Returns the completed call and its result. The result is `None` if no command that could change anything was sent.
+    /// Returns the completed call and its result. The result is `None` if no command that could change
+    /// anything was sent.
     pub(crate) fn execute(&mut self, call: Call) -> (Call, Option<Answer>) {
         let answer = match &call {
             Call::Note(number) => self.request(&["SET", &keys::note(*number), "x"], done),

@@ -1,4 +1,5 @@
-//! The fault injector (the nemesis, in Jepsen's terms). It chooses faults from the seed, starts and ends them, and records them.
+//! The fault injector (the nemesis, in Jepsen's terms). It chooses faults from the seed, starts and ends
+//! them, and records them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +17,8 @@ use quorate_local::proxy::Link;
 
 /// The time between the starts of two faults, in milliseconds.
 const GAP_MS: std::ops::Range<u64> = 300..1800;
-/// The duration of a fault, in milliseconds. A partition lasts longer, so that a new leader is elected while the old one still runs.
+/// The duration of a fault, in milliseconds. A partition lasts longer, so that a new leader is elected while
+/// the old one still runs.
 const DURATION_MS: std::ops::Range<u64> = 200..3500;
 const PARTITION_DURATION_MS: std::ops::Range<u64> = 500..8000;
 /// The maximum number of concurrent faults.
@@ -62,7 +64,8 @@ pub enum FaultKind {
     PowerLoss,
     /// The disk of one node is full for a while. Needs root and FUSE
     DiskFull,
-    /// A bit flips on the disk of a stopped node; if the node refuses to serve, it is replaced. Needs root and FUSE
+    /// A bit flips on the disk of a stopped node; if the node refuses to serve, it is replaced. Needs root
+    /// and FUSE
     Damage,
     /// Slots or key ranges migrate to another shard. Needs --shards
     Move,
@@ -210,7 +213,8 @@ impl<'a> FaultInjector<'a> {
         }
     }
 
-    /// Ends the faults that are over, and starts one if it is due. `now` is the time since the clients started.
+    /// Ends the faults that are over, and starts one if it is due. `now` is the time since the clients
+    /// started.
     pub(crate) fn tick(&mut self, now: Duration, leader: &dyn Fn() -> Option<u64>) -> anyhow::Result<()> {
         self.check_exits(now);
         let due: Vec<usize> = (0..self.active.len()).filter(|at| self.active[*at].until <= now).collect();
@@ -330,8 +334,8 @@ impl<'a> FaultInjector<'a> {
         Ok(())
     }
 
-    /// Whether a power loss hits all nodes. If fsync is ignored, only that reveals lost writes: the other nodes detect a single node that
-    /// has less than it acknowledged (R5).
+    /// Whether a power loss hits all nodes. If fsync is ignored, only that reveals lost writes: the other
+    /// nodes detect a single node that has less than it acknowledged (R5).
     fn power_loss_hits_all(&self, pick: u64) -> bool {
         pick.is_multiple_of(3) || self.disks.is_some_and(Disks::ignores_fsync)
     }
@@ -541,8 +545,8 @@ impl<'a> FaultInjector<'a> {
         Ok(())
     }
 
-    /// Performs the next recovery step for a corrupted node, as an operator would. Returns `None` once the node works again or recovery has
-    /// failed.
+    /// Performs the next recovery step for a corrupted node, as an operator would. Returns `None` once the
+    /// node works again or recovery has failed.
     fn repair(&mut self, repair: Repair, record: usize, now: Duration) -> anyhow::Result<Option<Step>> {
         let Repair { id, step, since } = repair;
         let late = now > since + REPAIR_TIMEOUT;

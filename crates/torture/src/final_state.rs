@@ -53,7 +53,8 @@ pub(crate) fn read<'a>(
     for queue in queues {
         final_state.queues.insert(queue, read_list(client, &keys::queue(queue))?);
     }
-    // A transfer whose client has timed out may still commit between these reads. Only one that is in the journal causes a repetition.
+    // A transfer whose client has timed out may still commit between these reads. Only one that is in the
+    // journal causes a repetition.
     loop {
         final_state.journal = read_list(client, keys::JOURNAL)?;
         final_state.balances.clear();

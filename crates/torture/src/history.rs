@@ -1,4 +1,5 @@
-//! The history: the operations of the clients, and their results. These types define the format of `history.jsonl`.
+//! The history: the operations of the clients, and their results. These types define the format of
+//! `history.jsonl`.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! The keys of the workload.
 //!
-//! The set of shared keys rotates every few seconds, because the linearizability search is faster with fewer operations per key.
+//! The set of shared keys rotates every few seconds, because the linearizability search is faster with fewer
+//! operations per key.
 
 use std::time::Duration;
 

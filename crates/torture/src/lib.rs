@@ -1,8 +1,8 @@
 //! `quorate torture`: a Jepsen-style test of real processes.
 //!
-//! A run starts a local cluster, and records the history of a mixed workload while it injects faults. It then waits for the cluster to
-//! recover, reads the final state, and checks the history with `quorate-checkers`. The report has a verdict for each promise (consistency
-//! guarantee). This file drives those phases.
+//! A run starts a local cluster, and records the history of a mixed workload while it injects faults. It then
+//! waits for the cluster to recover, reads the final state, and checks the history with `quorate-checkers`.
+//! The report has a verdict for each promise (consistency guarantee). This file drives those phases.
 //!
 //! | module | contents |
 //! |---|---|
@@ -76,8 +76,8 @@ use watcher::{Observations, Watcher};
 pub use faults::FaultKind;
 pub use network::NetworkKind;
 
-/// The node parameters, unless `--set` overrides them. Small queues expose leaks. A small log causes many snapshots, compactions and new
-/// segments within a minute.
+/// The node parameters, unless `--set` overrides them. Small queues expose leaks. A small log causes many
+/// snapshots, compactions and new segments within a minute.
 const NODE_PARAMETERS: [&str; 4] =
     ["queue-memory-limit=64mb", "segment-size=1mb", "snapshot-log-size=2mb", "log-keep-size=1mb"];
 const TICK: Duration = Duration::from_millis(20);
@@ -86,7 +86,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of the write that probes whether a node has recovered.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to keep waiting for recovery after `heals` is violated, and how long to retry reading the final state.
+/// How long to keep waiting for recovery after `heals` is violated, and how long to retry reading the final
+/// state.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the clients keep running after the cluster has recovered.
 const RUN_AFTER_RECOVERY: Duration = Duration::from_secs(1);
@@ -344,7 +345,8 @@ impl TortureRun<'_> {
         Preload { megabytes: self.command.megabytes, jobs: self.command.jobs }
     }
 
-    /// Waits until the cluster has the configured number of shards, and its groups have no node in common. Returns that number.
+    /// Waits until the cluster has the configured number of shards, and its groups have no node in common.
+    /// Returns that number.
     fn wait_for_shards(&self, addr: &str) -> anyhow::Result<u32> {
         let mut client = Client::connect(addr, None, START_TIMEOUT)?;
         let reply = client.expect(&["CONFIG", "GET", "shards"])?;
@@ -440,7 +442,8 @@ impl TortureRun<'_> {
                 let total = control.operations();
                 let rate = (total - operations) as f64 / (now - shown).as_secs_f64();
                 self.print_progress(&format!(
-                    "{:>5} s  {total:>8} operations ({rate:.0}/s)  {:>3} faults  longest write pause {:.2} s  {}",
+                    "{:>5} s  {total:>8} operations ({rate:.0}/s)  {:>3} faults  longest write pause {:.2} \
+                     s  {}",
                     now.as_secs(),
                     injector.count(),
                     pause.as_secs_f64(),
@@ -453,7 +456,8 @@ impl TortureRun<'_> {
         Ok(())
     }
 
-    /// Ends all faults and waits for the cluster to recover. Returns the recovery time if it was within the limit.
+    /// Ends all faults and waits for the cluster to recover. Returns the recovery time if it was within the
+    /// limit.
     fn heal(
         &self,
         injector: &mut FaultInjector<'_>,
@@ -713,7 +717,8 @@ impl Artifacts {
         let all = FaultKind::value_variants().iter().map(|kind| kind.name());
         let faults: Vec<&str> = all.filter(|kind| !report.faults_left_out.contains_key(kind)).collect();
         let again = format!(
-            "quorate torture --seconds {} --nodes {} --clients {} --seed {} --target {} --network {} --faults {}{}{}{}",
+            "quorate torture --seconds {} --nodes {} --clients {} --seed {} --target {} --network {} \
+             --faults {}{}{}{}",
             report.seconds,
             report.nodes,
             report.clients,

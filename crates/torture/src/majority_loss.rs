@@ -1,7 +1,9 @@
-//! The fault `majority-loss`: voters are lost for good, and `QUORATE RECOVER ACCEPT-LOSS` continues without them.
+//! The fault `majority-loss`: voters are lost for good, and `QUORATE RECOVER ACCEPT-LOSS` continues without
+//! them.
 //!
-//! A minority is lost first. Every later commit needs all remaining voters, so each of them has every acknowledged write once all logs have
-//! committed something. Then one more voter is lost. No write may be missing afterwards.
+//! A minority is lost first. Every later commit needs all remaining voters, so each of them has every
+//! acknowledged write once all logs have committed something. Then one more voter is lost. No write may be
+//! missing afterwards.
 
 use std::fmt;
 use std::time::Duration;
@@ -20,7 +22,8 @@ pub(crate) struct MajorityLoss {
 }
 
 impl MajorityLoss {
-    /// Kills a minority of the voters of the shard that `pick` chooses. Returns `None` if the shard has fewer than 3 voters.
+    /// Kills a minority of the voters of the shard that `pick` chooses. Returns `None` if the shard has fewer
+    /// than 3 voters.
     pub(crate) fn begin(
         machines: &mut dyn Machines,
         asked: u64,

@@ -1,13 +1,14 @@
-//! Network faults with real packets. Each node runs in its own network namespace, and one bridge connects the nodes and the clients. This
-//! needs root, and `ip` and `tc` from iproute2. The kernel must support bridges, veth and HTB, as all distribution kernels do. It does not
-//! need netem, which some small kernels lack.
+//! Network faults with real packets. Each node runs in its own network namespace, and one bridge connects the
+//! nodes and the clients. This needs root, and `ip` and `tc` from iproute2. The kernel must support bridges,
+//! veth and HTB, as all distribution kernels do. It does not need netem, which some small kernels lack.
 //!
-//! A link is *cut* at the sender, with a neighbour entry that maps the receiver to an unused Ethernet address. Packets are dropped
-//! silently, and TCP retransmits with backoff or gives up. The reverse direction and the clients are unaffected. A *slow* link is
-//! rate-limited by an HTB class with a short queue. Packets that overflow the queue are dropped.
+//! A link is *cut* at the sender, with a neighbour entry that maps the receiver to an unused Ethernet
+//! address. Packets are dropped silently, and TCP retransmits with backoff or gives up. The reverse direction
+//! and the clients are unaffected. A *slow* link is rate-limited by an HTB class with a short queue. Packets
+//! that overflow the queue are dropped.
 //!
-//! All names start with `qt` and the ID of this process. Everything is removed when [`Namespaces`] is dropped or, if the process was
-//! killed, by the next run.
+//! All names start with `qt` and the ID of this process. Everything is removed when [`Namespaces`] is dropped
+//! or, if the process was killed, by the next run.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "the tool runs system commands")]
 
 use std::cell::RefCell;
@@ -252,7 +253,8 @@ fn free_subnet(pid: u32) -> anyhow::Result<String> {
     bail!("all subnets of 198.18.0.0/15 are already in use on this machine")
 }
 
-/// Removes the namespaces and bridges of dead processes, including an earlier process with the same ID as this one.
+/// Removes the namespaces and bridges of dead processes, including an earlier process with the same ID as
+/// this one.
 fn remove_stale(own: u32) -> anyhow::Result<()> {
     let left: BTreeSet<u32> =
         names()?.iter().filter_map(|name| owner(name)).filter(|pid| *pid == own || !is_alive(*pid)).collect();
@@ -268,7 +270,8 @@ fn remove(tag: &str) -> anyhow::Result<()> {
         match name.strip_prefix(tag) {
             Some("") => drop(ip(&["link", "del", &name])?),
             Some(node) if owner(&name).is_some_and(|pid| tag == format!("{PREFIX}{pid}")) => {
-                // Deleting a namespace removes its veth pair only after a delay, so delete the pair first. It may be gone already.
+                // Deleting a namespace removes its veth pair only after a delay, so delete the pair first. It
+                // may be gone already.
                 let _ = ip(&["link", "del", &format!("{tag}{}", node.replace('n', "v"))]);
                 ip(&["netns", "del", &name])?;
             }

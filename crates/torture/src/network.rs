@@ -1,4 +1,5 @@
-//! The network between Quorate nodes: the interface for network faults, and the choice between the proxy and namespaces.
+//! The network between Quorate nodes: the interface for network faults, and the choice between the proxy and
+//! namespaces.
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ pub enum NetworkKind {
 pub(crate) trait Links {
     /// Blocks all traffic on these links.
     fn cut(&self, links: &[Link]) -> anyhow::Result<()>;
-    /// Restores links that were cut or slowed. With `breaks`, existing connections are broken if the implementation can do so.
+    /// Restores links that were cut or slowed. With `breaks`, existing connections are broken if the
+    /// implementation can do so.
     fn heal(&self, links: &[Link], breaks: bool) -> anyhow::Result<()>;
     /// Delays the traffic on these links, by about `delay` for a single full packet.
     fn slow(&self, links: &[Link], delay: Duration) -> anyhow::Result<()>;
@@ -74,7 +76,8 @@ pub(crate) enum TestNetwork {
 }
 
 impl TestNetwork {
-    /// Creates the network for nodes whose client ports start at `first`. An equal number of free ports starts at `announced`.
+    /// Creates the network for nodes whose client ports start at `first`. An equal number of free ports
+    /// starts at `announced`.
     pub(crate) fn new(
         command: &cli::Torture,
         first: u16,
@@ -128,8 +131,8 @@ impl TestNetwork {
         match self {
             Self::Proxy { .. } => "starting the nodes",
             Self::Namespaces(_) => {
-                "starting the nodes in network namespaces; if they cannot reach each other, a firewall may be dropping bridged \
-                 traffic (sysctl net.bridge.bridge-nf-call-iptables): try --network proxy"
+                "starting the nodes in network namespaces; if they cannot reach each other, a firewall may \
+                 be dropping bridged traffic (sysctl net.bridge.bridge-nf-call-iptables): try --network proxy"
             }
         }
     }

@@ -1,5 +1,5 @@
-//! `quorate torture --regions 2`: node faults alternate with switchovers, a cut link and takeovers, under the workload of
-//! [`RegionHistory`].
+//! `quorate torture --regions 2`: node faults alternate with switchovers, a cut link and takeovers, under the
+//! workload of [`RegionHistory`].
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -155,7 +155,8 @@ impl Regions<'_> {
         self.heal()
     }
 
-    /// Kills a region that has just been cut off, so that it has writes to lose. The selected disk faults hit it before its rewind.
+    /// Kills a region that has just been cut off, so that it has writes to lose. The selected disk faults hit
+    /// it before its rewind.
     fn kill_region(&mut self, nodes: &[u64]) -> anyhow::Result<()> {
         thread::sleep(EVENT_TIME / 4);
         nodes.iter().try_for_each(|id| self.cluster.kill(*id))?;

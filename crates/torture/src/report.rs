@@ -17,7 +17,8 @@ use crate::watcher::Observations;
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(100);
 /// A pause is attributed to a fault if it starts within this time after the fault.
 const ATTRIBUTION_WINDOW: Duration = Duration::from_millis(500);
-/// The memory allowance of a node apart from its data and queues, in bytes: the binary, threads and log caches.
+/// The memory allowance of a node apart from its data and queues, in bytes: the binary, threads and log
+/// caches.
 const BASE_MEMORY: u64 = 192 << 20;
 /// The memory allowance for each client write, in bytes: the key, the value (always short) and the log entry.
 const WRITE_MEMORY: u64 = 1 << 10;
@@ -106,7 +107,8 @@ pub(crate) struct Memory {
     pub(crate) peak_bytes: u64,
     pub(crate) node: u64,
     pub(crate) samples: u64,
-    /// [`BASE_MEMORY`], plus the queue limit and the preloaded data, plus [`WRITE_MEMORY`] for each write that was not refused.
+    /// [`BASE_MEMORY`], plus the queue limit and the preloaded data, plus [`WRITE_MEMORY`] for each write
+    /// that was not refused.
     pub(crate) limit_bytes: u64,
     pub(crate) queue_limit_bytes: u64,
     pub(crate) writes: u64,
@@ -144,7 +146,8 @@ impl fmt::Display for Memory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "peak {} MB per node; the limit is {} MB: {} MB base, {} MB for queues (queue-memory-limit), {} KB per write",
+            "peak {} MB per node; the limit is {} MB: {} MB base, {} MB for queues (queue-memory-limit), {} \
+             KB per write",
             mb(self.peak_bytes),
             mb(self.limit_bytes),
             mb(self.limit_bytes - self.queue_limit_bytes - self.writes * WRITE_MEMORY),
@@ -158,7 +161,8 @@ fn mb(bytes: u64) -> u64 {
     bytes.div_ceil(1 << 20)
 }
 
-/// Write availability. A pause is a gap of more than 100 ms between two acknowledged writes, over all clients.
+/// Write availability. A pause is a gap of more than 100 ms between two acknowledged writes, over all
+/// clients.
 #[derive(Debug, Serialize)]
 pub(crate) struct Pauses {
     pub(crate) longest_ms: u64,
@@ -167,8 +171,8 @@ pub(crate) struct Pauses {
     /// The percentage of the run outside of pauses.
     pub(crate) available_percent: f64,
     pub(crate) nines: f64,
-    /// The pauses after faults that hit the leader of an otherwise healthy cluster, in milliseconds, by kind. For `kill-all` this includes
-    /// the time until the nodes were restarted.
+    /// The pauses after faults that hit the leader of an otherwise healthy cluster, in milliseconds, by kind.
+    /// For `kill-all` this includes the time until the nodes were restarted.
     pub(crate) after: BTreeMap<&'static str, Summary>,
 }
 

@@ -1,5 +1,5 @@
-//! Checks point-in-time recovery. The cluster takes continuous backups during the run. A random second is restored into a new cluster,
-//! whose state must match the history up to that time.
+//! Checks point-in-time recovery. The cluster takes continuous backups during the run. A random second is
+//! restored into a new cluster, whose state must match the history up to that time.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,15 +21,17 @@ use crate::{START_TIMEOUT, final_state, verdict};
 pub(crate) const BACKUPS: &str = "backups";
 /// The data directory of the restored node.
 const RESTORED: &str = "restored";
-/// The number of random times to try. Some precede the first backup, or fall into an outage that outlasted the run's small log.
+/// The number of random times to try. Some precede the first backup, or fall into an outage that outlasted
+/// the run's small log.
 const TRIES: usize = 40;
 /// How long to wait for the backups to cover the first half of the run.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The tolerated clock difference between processes on one machine.
 const DRIFT: Duration = Duration::from_millis(50);
 
-/// Returns the time up to which the shipping node reports complete backups. Waits, with a timeout, until that covers half of the run.
-/// Also returns the ID of the current backup chain, because a forced recovery starts a new one.
+/// Returns the time up to which the shipping node reports complete backups. Waits, with a timeout, until that
+/// covers half of the run. Also returns the ID of the current backup chain, because a forced recovery starts
+/// a new one.
 pub(crate) fn complete_ms(addrs: &[(u64, String)], control: &Control) -> Option<(u64, String)> {
     let half = wall_ms().saturating_sub(millis(control.time()) / 2);
     let ask = |addr: &str| {
@@ -63,7 +65,8 @@ pub(crate) fn check(
     // Not the seed of the run: the restorable range differs between runs anyway.
     let mut rng = fastrand::Rng::with_seed(complete);
     let mut why = String::new();
-    // Operators restore to whole seconds. After a lost majority, the log may only reach back to a recent base backup.
+    // Operators restore to whole seconds. After a lost majority, the log may only reach back to a recent base
+    // backup.
     let seconds = (0..TRIES).map(|_| rng.u64(start..=complete.max(start)) / 1000 * 1000);
     for at in seconds.chain([complete]).filter(|at| *at >= start) {
         match restore(dir, &chain, at) {

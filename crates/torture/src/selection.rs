@@ -24,8 +24,8 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Selects the requested faults, or all that this machine supports. Mounts the disks for the node directories under `dir`. Fails if an
-    /// explicitly requested fault is not available.
+    /// Selects the requested faults, or all that this machine supports. Mounts the disks for the node
+    /// directories under `dir`. Fails if an explicitly requested fault is not available.
     pub(crate) fn new(command: &cli::Torture, dir: &Path, seed: u64) -> anyhow::Result<Self> {
         let mut selection = Self::default();
         let mut disks = None;
@@ -60,7 +60,8 @@ fn mount(command: &cli::Torture, dir: &Path, seed: u64) -> Result<Disks, String>
     Disks::mount(&dirs, seed).map_err(|error| format!("{error:#}"))
 }
 
-/// Returns the reason why the options rule out a kind of fault. It does not check the capabilities of this machine.
+/// Returns the reason why the options rule out a kind of fault. It does not check the capabilities of this
+/// machine.
 fn reason_against(kind: FaultKind, command: &cli::Torture) -> Option<String> {
     let named = command.faults.contains(&kind);
     let everysec = command.set.iter().any(|pair| pair == "appendfsync=everysec");

@@ -1,8 +1,8 @@
-//! Redis with Sentinel as the system under test, for comparison. Each machine runs a Redis server (the primary or a replica) and a
-//! Sentinel, and every fault hits both.
+//! Redis with Sentinel as the system under test, for comparison. Each machine runs a Redis server (the
+//! primary or a replica) and a Sentinel, and every fault hits both.
 //!
-//! AOF with `everysec` is on, so that killing a process alone loses nothing. Clients ask any Sentinel for the primary, as the Redis
-//! documentation recommends.
+//! AOF with `everysec` is on, so that killing a process alone loses nothing. Clients ask any Sentinel for the
+//! primary, as the Redis documentation recommends.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "the tool runs real processes")]
 
 use std::fs::{self, File};
@@ -181,7 +181,8 @@ impl Lookup {
         }
     }
 
-    /// Returns a connection to the primary if all Sentinels agree on it and it accepts writes, or else the problem.
+    /// Returns a connection to the primary if all Sentinels agree on it and it accepts writes, or else the
+    /// problem.
     fn connect_to_agreed_primary(&self) -> Result<Client, String> {
         let known: Vec<Option<String>> = self.sentinels.iter().map(|sentinel| primary(sentinel)).collect();
         let Some(Some(addr)) = known.first().cloned() else {
@@ -205,9 +206,18 @@ impl Machine {
         let path = dir.to_str().context("the path of the directory is not UTF-8")?.to_owned();
         let primary = ports.announced_server(1);
         let mut server = format!(
-            "port {}\nbind 127.0.0.1\nbind-source-addr 127.0.1.{id}\nprotected-mode no\ndir \"{path}\"\n\
-             appendonly yes\nsave \"\"\nreplica-announce-ip 127.0.0.1\nreplica-announce-port {}\nrepl-timeout 5\n\
-             repl-ping-replica-period 1\nrepl-diskless-sync-delay 0\n",
+            "port {}\n\
+             bind 127.0.0.1\n\
+             bind-source-addr 127.0.1.{id}\n\
+             protected-mode no\n\
+             dir \"{path}\"\n\
+             appendonly yes\n\
+             save \"\"\n\
+             replica-announce-ip 127.0.0.1\n\
+             replica-announce-port {}\n\
+             repl-timeout 5\n\
+             repl-ping-replica-period 1\n\
+             repl-diskless-sync-delay 0\n",
             ports.server(id),
             ports.announced_server(id)
         );

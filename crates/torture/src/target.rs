@@ -51,11 +51,14 @@ pub(crate) trait Machines {
     fn accept_loss(&self, _id: u64, _lost: &[u64]) -> bool {
         false
     }
-    /// Whether the machine accepts writes, and is a voter or is not needed as one. Until then, corrupting another machine is unsafe.
+    /// Whether the machine accepts writes, and is a voter or is not needed as one. Until then, corrupting
+    /// another machine is unsafe.
     fn is_healthy(&self, id: u64) -> bool;
-    /// Asks the other machines to remove this one from the cluster. Returns true once it is no longer a member.
+    /// Asks the other machines to remove this one from the cluster. Returns true once it is no longer a
+    /// member.
     fn remove(&mut self, id: u64) -> bool;
-    /// Clears the data of a removed machine, so that it joins as a new node at its next start. Returns its new name.
+    /// Clears the data of a removed machine, so that it joins as a new node at its next start. Returns its
+    /// new name.
     fn reset_as_new(&mut self, id: u64) -> anyhow::Result<String>;
 }
 
@@ -189,7 +192,8 @@ pub(crate) enum ErrorCodes {
 }
 
 impl ErrorCodes {
-    /// `Some(true)` if the code means "not applied", `Some(false)` if it means "may be applied", and `None` if it means neither.
+    /// `Some(true)` if the code means "not applied", `Some(false)` if it means "may be applied", and `None`
+    /// if it means neither.
     pub(crate) fn is_not_applied(self, code: &str) -> Option<bool> {
         match (self, code) {
             // A client that gets UNBLOCKED has popped nothing.

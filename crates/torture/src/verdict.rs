@@ -171,8 +171,8 @@ fn counters(events: &[Event], final_state: &FinalState, findings: &mut Findings)
             findings.violations.push(Violation::new(
                 Promise::HonestErrors,
                 format!(
-                    "{name} is {value} in the end, after {acknowledged} acknowledged increments and {unknown} of unknown \
-                     outcome: one took effect twice, or although it was refused"
+                    "{name} is {value} in the end, after {acknowledged} acknowledged increments and \
+                     {unknown} of unknown outcome: one took effect twice, or although it was refused"
                 ),
             ));
         }

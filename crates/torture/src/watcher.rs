@@ -14,7 +14,8 @@ use quorate_local::proxy::machine_id;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The number of digests kept per shard. It exceeds the number of entries by which two responsive nodes can differ.
+/// The number of digests kept per shard. It exceeds the number of entries by which two responsive nodes can
+/// differ.
 const DIGESTS_MAX: usize = 20_000;
 
 /// Memory use is sampled once in this many polls.
@@ -131,7 +132,10 @@ impl Watcher {
         match digests.get(&index).cloned() {
             Some((other, node)) if other != digest => seen.violations.push(Violation::new(
                 Promise::EqualDigests,
-                format!("at entry {index} of shard {shard}, node {node} has the digest {other}, but node {id} has {digest}"),
+                format!(
+                    "at entry {index} of shard {shard}, node {node} has the digest {other}, but node \
+                         {id} has {digest}"
+                ),
             )),
             Some((_, node)) => seen.compared += u64::from(node != id),
             None => {

@@ -10,7 +10,8 @@ pub(crate) enum SourceKind {
     Unknown,
 }
 
-/// The advice to set `announce-mode`, unless the cluster has that setting, or is of a release without the parameter.
+/// The advice to set `announce-mode`, unless the cluster has that setting, or is of a release without the
+/// parameter.
 pub(crate) fn advice(source: SourceKind, target: &mut Connection) -> anyhow::Result<Option<String>> {
     let reply = target.call_raw(0, &[b"CONFIG", b"GET", b"announce-mode"])?;
     let mode = field(&reply, "announce-mode").and_then(|mode| mode.as_str());
@@ -24,7 +25,8 @@ pub(crate) fn advice(source: SourceKind, target: &mut Connection) -> anyhow::Res
         SourceKind::Unknown => "if the source was a standalone server,",
     };
     Ok(Some(format!(
-        "note: {condition} run `CONFIG SET announce-mode standalone` before its applications connect. Every node then answers CLUSTER, \
-         INFO, ROLE and HELLO as one standalone primary. Otherwise an application may detect a cluster and miss its data"
+        "note: {condition} run `CONFIG SET announce-mode standalone` before its applications connect. Every \
+         node then answers CLUSTER, INFO, ROLE and HELLO as one standalone primary. Otherwise an application \
+         may detect a cluster and miss its data"
     )))
 }

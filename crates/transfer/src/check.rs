@@ -1,4 +1,5 @@
-//! Checks in advance whether the cluster will accept a key or a function library, by running the code that the cluster loads it with.
+//! Checks in advance whether the cluster will accept a key or a function library, by running the code that
+//! the cluster loads it with.
 
 use anyhow::{bail, ensure};
 use quorate_data::level::{self, Behaviour};
@@ -53,8 +54,8 @@ impl Limits {
         })
     }
 
-    /// Returns the category under which a key is skipped, or `None` if the cluster accepts it. Without `may_skip`, a refused key is an
-    /// error.
+    /// Returns the category under which a key is skipped, or `None` if the cluster accepts it. Without
+    /// `may_skip`, a refused key is an error.
     pub(crate) fn check(&self, key: &Key<'_>, may_skip: bool) -> anyhow::Result<Option<String>> {
         match self.refusal(key) {
             Some(reason) if !may_skip => bail!(

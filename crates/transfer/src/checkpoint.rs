@@ -1,7 +1,9 @@
-//! The checkpoint of an import. It is stored in a key of the cluster, and updated in the same transaction as the imported commands.
+//! The checkpoint of an import. It is stored in a key of the cluster, and updated in the same transaction as
+//! the imported commands.
 //!
-//! That transaction watches the key. After a lost reply, the importer reads the key to learn whether the transaction committed, and a
-//! delayed duplicate has no effect. Another importer takes over by writing its own run ID to the key.
+//! That transaction watches the key. After a lost reply, the importer reads the key to learn whether the
+//! transaction committed, and a delayed duplicate has no effect. Another importer takes over by writing its
+//! own run ID to the key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -36,7 +38,8 @@ pub(crate) struct State {
     step: u64,
     /// For a file: all keys before this offset are imported.
     pub(crate) offset: u64,
-    /// For a live source: the position of each primary, by its slot ranges. `None` if its full sync is incomplete.
+    /// For a live source: the position of each primary, by its slot ranges. `None` if its full sync is
+    /// incomplete.
     pub(crate) positions: BTreeMap<String, Option<Position>>,
     /// The names of the imported ACL users.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -47,11 +50,14 @@ pub(crate) struct State {
     pub(crate) is_untouched: bool,
     /// See [`Translator`](crate::translate::Translator).
     pub(crate) has_late_ttls: bool,
-    /// Commands for documents or filters have been replicated, so the cut-over must [check these keys](crate::recopy).
+    /// Commands for documents or filters have been replicated, so the cut-over must [check these
+    /// keys](crate::recopy).
     pub(crate) has_module_commands: bool,
-    /// Another command has failed in the cluster. Later commands may have passed the difference on, so the cut-over must check all keys.
+    /// Another command has failed in the cluster. Later commands may have passed the difference on, so the
+    /// cut-over must check all keys.
     pub(crate) has_failed_commands: bool,
-    /// This state was committed together with replicated commands. If it is the last one of a run, that run may not have seen their replies.
+    /// This state was committed together with replicated commands. If it is the last one of a run, that run
+    /// may not have seen their replies.
     pub(crate) awaits_replies: bool,
     /// A command may have failed unnoticed, so the cut-over must compare all keys.
     pub(crate) has_lost_replies: bool,
@@ -75,7 +81,8 @@ impl Checkpoint {
         conn.call(0, &[b"HGET", KEY, b"state"])?.as_bytes().map(parse).transpose()
     }
 
-    /// Resumes the import of this source, or starts a new one. A new import needs an empty cluster unless `merges` is set.
+    /// Resumes the import of this source, or starts a new one. A new import needs an empty cluster unless
+    /// `merges` is set.
     pub(crate) fn begin(
         mut conn: Connection,
         source: &str,
@@ -126,7 +133,8 @@ impl Checkpoint {
         self.commit(&Commands::default()).map(drop)
     }
 
-    /// Like [`Self::commit`] for replicated commands, which may fail. It records whether their replies were lost.
+    /// Like [`Self::commit`] for replicated commands, which may fail. It records whether their replies were
+    /// lost.
     pub(crate) fn commit_replicated(&mut self, commands: &Commands) -> anyhow::Result<Vec<Value>> {
         // The first command only selects a database.
         self.state.awaits_replies = commands.count > 1;
@@ -141,8 +149,8 @@ impl Checkpoint {
         if std::mem::take(&mut self.state.awaits_replies) { self.save() } else { Ok(()) }
     }
 
-    /// Executes `commands` exactly once, starting in database 0, and writes the state in the same transaction. Returns their replies, or an
-    /// empty list if the replies were lost.
+    /// Executes `commands` exactly once, starting in database 0, and writes the state in the same
+    /// transaction. Returns their replies, or an empty list if the replies were lost.
     pub(crate) fn commit(&mut self, commands: &Commands) -> anyhow::Result<Vec<Value>> {
         // A client may have written any number into the key.
         self.state.step = self.state.step.wrapping_add(1);
@@ -172,7 +180,8 @@ impl Checkpoint {
                 _ => bail!(io::Error::other("the key quorate:import has changed")),
             }
         });
-        // Also after an error: if this commit did not take effect, later commits must fail, because their state would cover these commands.
+        // Also after an error: if this commit did not take effect, later commits must fail, because their
+        // state would cover these commands.
         self.written = Some(new);
         // Retries are exhausted. Flatten the error, so that callers do not retry it as an I/O error.
         done.map_err(|error| if error.is::<TakenOver>() { error } else { anyhow::anyhow!("{error:#}") })

@@ -1,6 +1,8 @@
-//! `quorate compare`: compares each key of A with its counterpart in B, and checks that each key of B exists in A.
+//! `quorate compare`: compares each key of A with its counterpart in B, and checks that each key of B exists
+//! in A.
 //!
-//! Clients may write to both sides meanwhile. A key that differs is therefore rechecked three times before it is reported.
+//! Clients may write to both sides meanwhile. A key that differs is therefore rechecked three times before it
+//! is reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -74,7 +76,8 @@ impl Coverage {
     fn report(&self, differences: &Differences) {
         if self.streams > 0 {
             print_line(format!(
-                "note: of {} streams, the counters, delivery times, idle consumers and producers are not compared",
+                "note: of {} streams, the counters, delivery times, idle consumers and producers are not \
+                 compared",
                 self.streams
             ));
         }

@@ -1,4 +1,5 @@
-//! A client connection that reconnects and retries. It survives a server restart and, with Quorate, the loss of a node.
+//! A client connection that reconnects and retries. It survives a server restart and, with Quorate, the loss
+//! of a node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -74,7 +75,8 @@ impl Commands {
         Ok(replies)
     }
 
-    /// Sends the commands between `head`, which contains MULTI, and `tail`, which ends with EXEC. Returns the reply to EXEC.
+    /// Sends the commands between `head`, which contains MULTI, and `tail`, which ends with EXEC. Returns the
+    /// reply to EXEC.
     pub(crate) fn send_transaction(
         &self,
         head: &Self,
@@ -173,7 +175,8 @@ impl Connection {
         Ok(client)
     }
 
-    /// Runs `work`, and retries it on a new connection while it fails with an I/O error. Each failed attempt may have taken effect.
+    /// Runs `work`, and retries it on a new connection while it fails with an I/O error. Each failed attempt
+    /// may have taken effect.
     pub(crate) fn with_retries<T>(
         &mut self,
         mut work: impl FnMut(&mut Client) -> anyhow::Result<T>,
@@ -219,7 +222,8 @@ impl Connection {
         })
     }
 
-    /// Probes a command by queuing it without arguments in a transaction that is then discarded. The result is cached.
+    /// Probes a command by queuing it without arguments in a transaction that is then discarded. The result
+    /// is cached.
     pub(crate) fn access(&mut self, name: &[u8]) -> anyhow::Result<Access> {
         if let Some(access) = self.commands.get(name) {
             return Ok(*access);

@@ -1,4 +1,5 @@
-//! Finds the primaries of a source: a single server, the primary that Sentinels report, or the primaries of a Redis Cluster.
+//! Finds the primaries of a source: a single server, the primary that Sentinels report, or the primaries of a
+//! Redis Cluster.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -104,7 +105,8 @@ impl Endpoint {
             others.remove(&format!("db{database}"));
             ensure!(
                 others.is_empty(),
-                "the URL names database {database}, but {} also has keys in {}. All databases are covered: remove /{database}",
+                "the URL names database {database}, but {} also has keys in {}. All databases are covered: \
+                 remove /{database}",
                 self.name,
                 others.into_keys().collect::<Vec<_>>().join(", ")
             );

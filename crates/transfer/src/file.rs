@@ -1,4 +1,5 @@
-//! An input file that can be read several times: a regular file, or a temporary copy of a pipe. gzip is decompressed on each pass.
+//! An input file that can be read several times: a regular file, or a temporary copy of a pipe. gzip is
+//! decompressed on each pass.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek};
@@ -22,7 +23,8 @@ const COMPRESSIONS: [(&[u8], &str, &str); 5] = [
     (b"\x04\x22\x4d\x18", "lz4", "lz4 -dc"),
     (b"PK\x03\x04", "zip", "unzip -p"),
 ];
-/// A diskless transfer ends with this many hexadecimal digits, which `redis-cli --rdb -` leaves in its output.
+/// A diskless transfer ends with this many hexadecimal digits, which `redis-cli --rdb -` leaves in its
+/// output.
 const EOF_MARK_BYTES: usize = 40;
 
 /// An RDB file or a part of an AOF, possibly gzipped.
@@ -76,7 +78,8 @@ impl InputFile {
         if let Some((_, format, tool)) = COMPRESSIONS.iter().find(|(magic, ..)| self.head.starts_with(magic))
         {
             bail!(
-                "{name} is compressed with {format}, and only gzip is supported. Use `{tool} FILE | quorate import -`"
+                "{name} is compressed with {format}, and only gzip is supported. Use `{tool} FILE | quorate \
+                 import -`"
             );
         }
         let is_tar = !self.is_rdb() && !self.is_commands() && self.head.get(257..262) == Some(b"ustar");
@@ -112,7 +115,8 @@ impl InputFile {
         Ok(if self.is_gzip { Box::new(Gunzip(MultiGzDecoder::new(stored))) } else { Box::new(stored) })
     }
 
-    /// Reads the RDB file at the start. [`End::rest`] is empty only if nothing else follows, and the reader continues after it.
+    /// Reads the RDB file at the start. [`End::rest`] is empty only if nothing else follows, and the reader
+    /// continues after it.
     pub(crate) fn read_rdb(
         &self,
         each: impl FnMut(Item<'_>) -> anyhow::Result<()>,

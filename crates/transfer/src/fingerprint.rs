@@ -1,4 +1,5 @@
-//! Fingerprints of keys, for comparison. They cover the logical contents, and do not depend on the server or its encoding.
+//! Fingerprints of keys, for comparison. They cover the logical contents, and do not depend on the server or
+//! its encoding.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
@@ -28,7 +29,8 @@ pub(crate) fn decode(payload: &[u8]) -> Option<Value> {
     rdb::restore(payload, &RULES, level::behaviour(level::NEWEST)).ok()
 }
 
-/// Keys that expire before this time count as absent, because the two servers are not queried simultaneously and their clocks differ.
+/// Keys that expire before this time count as absent, because the two servers are not queried simultaneously
+/// and their clocks differ.
 pub(crate) fn expiry_horizon_ms() -> u64 {
     wall_ms() + 1000
 }
@@ -56,7 +58,8 @@ pub(crate) struct Fingerprint {
     dropped: Option<(Loss, u64)>,
     /// The expiry time, or 0 for none.
     pub(crate) expire_at_ms: u64,
-    /// False before Redis 7, which reports and replicates TTLs as relative times, and whose XCLAIM keeps the IDs of deleted entries.
+    /// False before Redis 7, which reports and replicates TTLs as relative times, and whose XCLAIM keeps the
+    /// IDs of deleted entries.
     is_exact: bool,
 }
 
@@ -116,7 +119,8 @@ impl KeyState {
         matches!(self, Self::Key(key) if key.kind == "stream")
     }
 
-    /// A difference that [`Self::differs_from`] cannot see, because the decoder has dropped it. Returns the side that had more.
+    /// A difference that [`Self::differs_from`] cannot see, because the decoder has dropped it. Returns the
+    /// side that had more.
     pub(crate) fn hidden_difference(&self, other: &Self) -> Option<(&'static str, Loss)> {
         let (Self::Key(a), Self::Key(b)) = (self, other) else { return None };
         match (a.dropped, b.dropped) {
@@ -135,7 +139,8 @@ impl KeyState {
         }
     }
 
-    /// Describes the difference of the decoded keys, if there is one. `self` is the key in A, and `other` the key in B.
+    /// Describes the difference of the decoded keys, if there is one. `self` is the key in A, and `other` the
+    /// key in B.
     pub(crate) fn differs_from(&self, other: &Self) -> Option<String> {
         let (a, b) = match (self, other) {
             (Self::Absent, Self::Absent) => return None,
@@ -256,7 +261,8 @@ fn hash_json(text: &[u8]) -> u64 {
     hash(value.to_string())
 }
 
-/// Hashes a stream without delivery times, delivery counts and consumers with no pending entries. Redis does not replicate all of these.
+/// Hashes a stream without delivery times, delivery counts and consumers with no pending entries. Redis does
+/// not replicate all of these.
 fn hash_stream(stream: &Stream) -> u64 {
     let mut sum = hash(stream.last_id().to_bytes());
     for entry in stream.entries(StreamId::MIN, StreamId::MAX) {
@@ -273,7 +279,8 @@ fn hash_stream(stream: &Stream) -> u64 {
     sum
 }
 
-/// Hashes the pending IDs of deleted entries. Their consumers are ignored, because no command of Redis 7.2 can change them.
+/// Hashes the pending IDs of deleted entries. Their consumers are ignored, because no command of Redis 7.2
+/// can change them.
 fn dangling_hash(stream: &Stream) -> u64 {
     let of_group = |group: &Group| {
         let ids =

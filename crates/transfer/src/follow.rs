@@ -1,4 +1,5 @@
-//! Replication from one primary: a full sync, then the command stream. After a disconnect it resumes with a partial or a full resync.
+//! Replication from one primary: a full sync, then the command stream. After a disconnect it resumes with a
+//! partial or a full resync.
 
 use std::io::{self, Read};
 use std::sync::Mutex;
@@ -28,8 +29,8 @@ const READ_BYTES: usize = 512 << 10;
 /// How many times the retry delay doubles while full syncs fail. It reaches 19 seconds.
 const DOUBLINGS_MAX: u32 = 6;
 
-pub(crate) const RESHARDING_ERROR: &str = "slots move between the primaries of the source, and their replication streams cannot be \
-    ordered. When resharding is complete, restart with --anew";
+pub(crate) const RESHARDING_ERROR: &str = "slots move between the primaries of the source, and their \
+     replication streams cannot be ordered. When resharding is complete, restart with --anew";
 
 /// The state shared by the followers of all primaries of one source.
 pub(crate) struct Shared<'a> {
@@ -68,7 +69,8 @@ struct Pending<'a> {
     db: u64,
     /// The cluster is known to have all databases up to this one.
     highest_db: u64,
-    /// Part of the open transaction is already committed. The cluster has no valid position until the rest is committed too.
+    /// Part of the open transaction is already committed. The cluster has no valid position until the rest is
+    /// committed too.
     is_split: bool,
 }
 
@@ -99,7 +101,8 @@ impl Follower<'_> {
         }
     }
 
-    /// Replicates over one connection until it fails. `failed_syncs` counts the full syncs started since the last complete one.
+    /// Replicates over one connection until it fails. `failed_syncs` counts the full syncs started since the
+    /// last complete one.
     fn replicate(&self, addr: &str, failed_syncs: &mut u32) -> anyhow::Result<std::convert::Infallible> {
         let should_stop = || self.shared.should_stop.load(SeqCst) || *locked(&self.addr) != addr;
         let mut link = ReplicationLink::open(addr, &self.shared.source.login, false, &should_stop)?;
@@ -156,7 +159,8 @@ impl Follower<'_> {
         }
     }
 
-    /// Replaces the keys in this follower's slots by a full sync. Returns the database that the command stream after it starts in.
+    /// Replaces the keys in this follower's slots by a full sync. Returns the database that the command
+    /// stream after it starts in.
     fn full_sync(
         &self,
         addr: &str,
@@ -176,8 +180,8 @@ impl Follower<'_> {
             match item {
                 Item::Key(key) if self.slots.is_all() || self.slots.contains(&key.name) => {
                     ensure!(*key.name != *KEY, "the source has an unfinished import of its own");
-                    // Without the option, the cluster refuses the key itself, which saves decoding each value here. For a module value
-                    // its error would not give the reason.
+                    // Without the option, the cluster refuses the key itself, which saves decoding each value
+                    // here. For a module value its error would not give the reason.
                     let is_checked = command.skip_unsupported || key.is_of_module();
                     match if is_checked { limits.check(&key, command.skip_unsupported)? } else { None } {
                         Some(kind) => translator.left_out.record(&kind, Some(&key.name)),
@@ -222,8 +226,8 @@ impl Follower<'_> {
         Ok(db)
     }
 
-    /// Deletes the keys in this follower's slots, optionally only those of one database or slot. If the import stops before the next
-    /// position is committed, the next run starts with a full sync.
+    /// Deletes the keys in this follower's slots, optionally only those of one database or slot. If the
+    /// import stops before the next position is committed, the next run starts with a full sync.
     fn wipe(&self, only_db: Option<u64>, only_slot: Option<u64>) -> anyhow::Result<()> {
         let (mut first, mut conn) = (Commands::default(), locked(&self.shared.checkpoint).conn.duplicate());
         let is_everything = self.slots.is_all() && only_db.is_none() && only_slot.is_none();
@@ -282,7 +286,8 @@ impl Pending<'_> {
             (b"multi" | b"exec", _) => self.is_in_multi = name == b"multi",
             (b"select", [_, db]) => {
                 self.db = number(db).context("SELECT has an invalid database number")?;
-                // If SELECT failed inside a transaction, the commands after it would go to the wrong database.
+                // If SELECT failed inside a transaction, the commands after it would go to the wrong
+                // database.
                 if self.db > self.highest_db {
                     ensure!(self.conn.has_database(self.db)?, "the cluster has no database {}", self.db);
                     self.highest_db = self.db;
@@ -308,7 +313,8 @@ impl Pending<'_> {
         Ok(())
     }
 
-    /// Commits everything received so far. In the middle of a transaction, this leaves the cluster without a valid position.
+    /// Commits everything received so far. In the middle of a transaction, this leaves the cluster without a
+    /// valid position.
     fn flush(&mut self) -> anyhow::Result<()> {
         self.is_split |= self.open.count > 0;
         self.complete.append(&mut self.open);

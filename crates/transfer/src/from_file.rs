@@ -1,4 +1,5 @@
-//! The import of an RDB file or an AOF. Its keys are read three times: to check them, to load them, and to verify them.
+//! The import of an RDB file or an AOF. Its keys are read three times: to check them, to load them, and to
+//! verify them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -184,7 +185,8 @@ impl<'a> Source<'a> {
         );
         ensure!(
             target.has_database(last_db)?,
-            "the file has keys in database {last_db}, which the cluster does not have (see the parameter `databases`)"
+            "the file has keys in database {last_db}, which the cluster does not have (see the parameter \
+             `databases`)"
         );
         Ok(end)
     }
@@ -263,18 +265,20 @@ impl<'a> Source<'a> {
             Ok(())
         })?;
         verify(expected)?;
-        // Both sides have passed the same decoder and the same replay, so this says nothing about the keys with a warning.
+        // Both sides have passed the same decoder and the same replay, so this says nothing about the keys
+        // with a warning.
         print_line(match left_out.changed_count() {
             0 => format!("verified {} keys: {} differences", meter.done, differences.count),
             changed => format!(
-                "read back {} keys: {} were not stored as they were sent. {changed} keys may differ from the source, as the warnings say",
+                "read back {} keys: {} were not stored as they were sent. {changed} keys may differ from the \
+                 source, as the warnings say",
                 meter.done, differences.count
             ),
         });
         ensure!(
             differences.count == 0,
-            "the cluster (B) differs from the file (A). Clients may have written to it, or keys may have been evicted. Use --anew \
-             to import the file again, or --finish to accept the result"
+            "the cluster (B) differs from the file (A). Clients may have written to it, or keys may have \
+             been evicted. Use --anew to import the file again, or --finish to accept the result"
         );
         Ok(())
     }

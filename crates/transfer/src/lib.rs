@@ -1,7 +1,8 @@
 //! Migration from and to Redis and Valkey: `quorate import`, `quorate export` and `quorate compare`.
 //!
-//! All three run outside the server and connect to it as clients. An import loads an RDB file or an AOF, or replicates from a running
-//! server with PSYNC until the cut-over. It keeps a checkpoint in the cluster, so that it can be resumed.
+//! All three run outside the server and connect to it as clients. An import loads an RDB file or an AOF, or
+//! replicates from a running server with PSYNC until the cut-over. It keeps a checkpoint in the cluster, so
+//! that it can be resumed.
 //!
 //! | module | contents |
 //! |---|---|

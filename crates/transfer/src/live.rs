@@ -1,5 +1,5 @@
-//! Import from a running server. One thread replicates from each primary. The calling thread monitors them, reports the lag and performs
-//! the cut-over.
+//! Import from a running server. One thread replicates from each primary. The calling thread monitors them,
+//! reports the lag and performs the cut-over.
 
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::SeqCst;
@@ -57,7 +57,8 @@ pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow
     print_line(match command.cut_over {
         true => "The cut-over starts when writes to the source have stopped.",
         false => {
-            "Do not let clients use the cluster yet. To switch, stop the writers and run the same command with --cut-over."
+            "Do not let clients use the cluster yet. To switch, stop the writers and run the same command \
+             with --cut-over."
         }
     });
     let (run, left_out, (writes, should_stop)) =
@@ -117,8 +118,8 @@ fn check_resumed_cut_over(
     let differences = compare_keys::run(sides, None, 0, skips(command, limits))?;
     ensure!(
         differences.count == differences.losses,
-        "no cut-over: {} keys differ since the interrupted one. If the clients use the source, copy everything again with --anew. If \
-         they use the cluster, run --finish",
+        "no cut-over: {} keys differ since the interrupted one. If the clients use the source, copy \
+         everything again with --anew. If they use the cluster, run --finish",
         differences.count
     );
     Ok(())
@@ -137,12 +138,13 @@ fn eviction_policy(target: &mut Connection) -> anyhow::Result<Option<String>> {
     Ok(memory.remove("maxmemory_policy").filter(|policy| is_limited && policy != "noeviction"))
 }
 
-/// Refuses an eviction policy that could evict the checkpoint. Without the checkpoint, postponed TTLs would never be restored.
+/// Refuses an eviction policy that could evict the checkpoint. Without the checkpoint, postponed TTLs would
+/// never be restored.
 fn check_eviction(target: &mut Connection) -> anyhow::Result<()> {
     match eviction_policy(target)?.filter(|policy| policy.starts_with("allkeys")) {
         Some(policy) => bail!(
-            "nothing was written: with {policy} the cluster may evict the checkpoint key of the import. Until the cut-over, use \
-             CONFIG SET maxmemory-policy noeviction"
+            "nothing was written: with {policy} the cluster may evict the checkpoint key of the import. \
+             Until the cut-over, use CONFIG SET maxmemory-policy noeviction"
         ),
         None => Ok(()),
     }
@@ -185,8 +187,8 @@ fn finish(checkpoint: &mut Checkpoint) -> anyhow::Result<()> {
         .context("not all TTLs are restored yet: run the same command again")?;
     checkpoint.end()?;
     print_line(format!(
-        "Done. Point the clients at any of {}, and start them.\nLater writes to {} are not replicated. Scripts for EVALSHA have to \
-         be loaded again.",
+        "Done. Point the clients at any of {}, and start them.\n\
+         Later writes to {} are not replicated. Scripts for EVALSHA have to be loaded again.",
         checkpoint.conn.addrs().join(", "),
         checkpoint.state.source
     ));
@@ -198,8 +200,8 @@ struct Monitor<'a> {
     followers: &'a [Follower<'a>],
     target: Connection,
     run: String,
-    /// The sum of `rdb_changes_since_last_save` over the primaries. It counts deletions by clients but not by expiry, which look alike in
-    /// the stream.
+    /// The sum of `rdb_changes_since_last_save` over the primaries. It counts deletions by clients but not by
+    /// expiry, which look alike in the stream.
     changes: u64,
 }
 
@@ -252,8 +254,8 @@ impl Monitor<'_> {
         (self.shared.writes.load(SeqCst), self.changes)
     }
 
-    /// Queries the offsets of the primaries, waits briefly, and returns how many bytes up to those offsets are still missing. `None` if
-    /// some primary is not being replicated.
+    /// Queries the offsets of the primaries, waits briefly, and returns how many bytes up to those offsets
+    /// are still missing. `None` if some primary is not being replicated.
     fn lag(&mut self) -> anyhow::Result<Option<u64>> {
         ensure!(!self.shared.should_stop.load(SeqCst), "replication from a primary has stopped");
         checkpoint::check_owner(&mut self.target, &self.run)?;
@@ -265,7 +267,8 @@ impl Monitor<'_> {
             locked(&follower.addr).clone_from(&primary.addr);
             let fields = source.login.connect(&primary.addr, QUERY_TIMEOUT).and_then(|mut client| {
                 let mut fields = info(&mut client, "replication")?;
-                // A replica counts the keys that expire on its primary as changes, so only a primary's counter is used.
+                // A replica counts the keys that expire on its primary as changes, so only a primary's
+                // counter is used.
                 if fields.get("role").is_some_and(|role| role == "master") {
                     fields.extend(info(&mut client, "persistence")?);
                 }
@@ -303,7 +306,8 @@ impl Monitor<'_> {
         Ok(is_quiet)
     }
 
-    /// The number of keys to compare, or `None` for all. Samples could miss the few keys that are known to be at risk.
+    /// The number of keys to compare, or `None` for all. Samples could miss the few keys that are known to be
+    /// at risk.
     fn samples(&mut self, checked: Option<Scope>) -> anyhow::Result<Option<u64>> {
         let Some(samples) = self.shared.command.samples else { return Ok(None) };
         let has_lost_replies = locked(&self.shared.checkpoint).state.has_lost_replies;
@@ -318,7 +322,8 @@ impl Monitor<'_> {
         Ok(None)
     }
 
-    /// Compares the source with the cluster. Returns false if the source received writes after `activity` was sampled.
+    /// Compares the source with the cluster. Returns false if the source received writes after `activity` was
+    /// sampled.
     fn verify(&mut self, activity: (u64, u64)) -> anyhow::Result<bool> {
         let shared @ Shared { command, source, checkpoint, translator, .. } = self.shared;
         let scope = match locked(checkpoint).state.has_failed_commands {
@@ -339,7 +344,8 @@ impl Monitor<'_> {
         }
         ensure!(
             differences.count == differences.losses,
-            "no cut-over: {} keys differ. Use --anew to copy everything again, or --finish to accept the differences",
+            "no cut-over: {} keys differ. Use --anew to copy everything again, or --finish to accept the \
+             differences",
             differences.count
         );
         if differences.losses > 0 {
@@ -358,7 +364,8 @@ impl Monitor<'_> {
         Ok(true)
     }
 
-    /// Copies the function libraries, because the full sync may have been made by a run without `--functions`.
+    /// Copies the function libraries, because the full sync may have been made by a run without
+    /// `--functions`.
     fn import_functions(&mut self, source: &mut Connection) -> anyhow::Result<()> {
         let reply = source.with_retries(|client| Ok(client.call(&["FUNCTION", "LIST", "WITHCODE"])?))?;
         // Before Redis 7 the command does not exist.

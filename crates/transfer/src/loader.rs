@@ -1,8 +1,8 @@
 //! Bulk loading of keys into the cluster.
 //!
-//! Keys are batched by shard, so that no batch is a cross-shard transaction, and strings without a TTL share one MSET. Several batches are
-//! in flight at once, so that replication, disks and apply work in parallel. Each batch uses ONCE, so that a duplicate which a stalled node
-//! forwards later overwrites nothing.
+//! Keys are batched by shard, so that no batch is a cross-shard transaction, and strings without a TTL share
+//! one MSET. Several batches are in flight at once, so that replication, disks and apply work in parallel.
+//! Each batch uses ONCE, so that a duplicate which a stalled node forwards later overwrites nothing.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};

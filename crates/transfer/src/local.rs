@@ -1,4 +1,5 @@
-//! A keyspace inside the importer. It executes commands with the code of the cluster, before anything is written there.
+//! A keyspace inside the importer. It executes commands with the code of the cluster, before anything is
+//! written there.
 
 use anyhow::{Context, bail};
 use quorate_env::wall_ms;

@@ -1,6 +1,7 @@
 //! What Quorate loses when it decodes a JSON document of another server.
 //!
-//! A comparison of decoded values cannot see these losses, so this module reads the bytes that the other server has written.
+//! A comparison of decoded values cannot see these losses, so this module reads the bytes that the other
+//! server has written.
 
 use quorate_data::rdb::module::{JsonSource, json_source};
 use quorate_data::types::json::{CborSummary, Document, Kind, Node, Number};
@@ -108,7 +109,8 @@ fn loses_digits(number: &str) -> bool {
     Decimal::of(number) != Decimal::of(&String::from_utf8_lossy(&returned))
 }
 
-/// Whether a parser that multiplies the digits by a power of ten, as that of RedisJSON does, may miss the nearest double.
+/// Whether a parser that multiplies the digits by a power of ten, as that of RedisJSON does, may miss the
+/// nearest double.
 pub(crate) fn may_be_rounded_twice(number: &str) -> bool {
     let is_exact = |decimal: Decimal| {
         decimal.digits.len() <= EXACT_DIGITS_MAX && decimal.exponent.unsigned_abs() <= EXACT_EXPONENT_MAX

@@ -42,7 +42,8 @@ pub struct Import {
     #[arg(long, conflicts_with_all = ["source", "cut_over", "anew"])]
     pub(crate) finish: bool,
 
-    /// Restart an unfinished import, optionally from another source. A running server as the source replaces all keys
+    /// Restart an unfinished import, optionally from another source. A running server as the source replaces
+    /// all keys
     #[arg(long)]
     pub(crate) anew: bool,
 
@@ -84,11 +85,13 @@ pub struct Export {
     #[arg(long, value_name = "HOST:PORT|URL", required_unless_present = "from")]
     pub(crate) addr: Option<String>,
 
-    /// Instead of --addr: a backup file, a backup directory, s3://BUCKET/PREFIX, or a copy of a data directory
+    /// Instead of --addr: a backup file, a backup directory, s3://BUCKET/PREFIX, or a copy of a data
+    /// directory
     #[arg(long, value_name = "BACKUP", conflicts_with = "addr")]
     pub(crate) from: Option<String>,
 
-    /// Skip what Redis 7.2 does not support: locks, work queues, TTLs of fields and members, stream settings and producers
+    /// Skip what Redis 7.2 does not support: locks, work queues, TTLs of fields and members, stream settings
+    /// and producers
     #[arg(long)]
     pub(crate) skip_unsupported: bool,
 

@@ -1,8 +1,8 @@
 //! Finds the files beside the input of an import that may have other data.
 //!
-//! Redis loads either its AOF or its RDB file, as `appendonly` says, and leaves the other in place. The files do not tell which: a server
-//! with a current AOF also saves RDB files, and copying changes the modification times. The importer therefore reads what it was given, and
-//! names the rest.
+//! Redis loads either its AOF or its RDB file, as `appendonly` says, and leaves the other in place. The files
+//! do not tell which: a server with a current AOF also saves RDB files, and copying changes the modification
+//! times. The importer therefore reads what it was given, and names the rest.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -36,8 +36,8 @@ pub(crate) fn notes(files: &Files) -> Vec<String> {
     let other = others.max().zip(own).map(|((time, path), own)| describe(path, is_aof, time, own));
     let cluster = beside.iter().find(|path| is_cluster_state(path)).map(|path| {
         format!(
-            "WARNING: {} belongs to a node of a Redis Cluster, whose files have only the keys of its own slots. Import the files of the \
-             other primaries with --merge",
+            "WARNING: {} belongs to a node of a Redis Cluster, whose files have only the keys of its own \
+             slots. Import the files of the other primaries with --merge",
             path.display()
         )
     });
@@ -53,8 +53,8 @@ fn describe(other: &Path, imports_aof: bool, time: SystemTime, own: SystemTime) 
         _ => ("WARNING", "as new as".to_owned()),
     };
     format!(
-        "{level}: the {kind} {} is {age} the {imported}, and is not imported. If the server ran with `appendonly {appendonly}`, it has \
-         the current data: import it instead",
+        "{level}: the {kind} {} is {age} the {imported}, and is not imported. If the server ran with \
+         `appendonly {appendonly}`, it has the current data: import it instead",
         other.display()
     )
 }

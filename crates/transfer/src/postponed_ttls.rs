@@ -1,7 +1,8 @@
 //! Postpones TTLs during an import, so that only the source expires keys. It replicates each expiry as a DEL.
 //!
-//! The cluster lags behind the source. By its own clock it would expire a session whose renewal is still in flight, and a late INCR would
-//! recreate a counter without a TTL. Expiry times are therefore moved about 1,700 years ahead, and restored at the cut-over.
+//! The cluster lags behind the source. By its own clock it would expire a session whose renewal is still in
+//! flight, and a late INCR would recreate a counter without a TTL. Expiry times are therefore moved about
+//! 1,700 years ahead, and restored at the cut-over.
 
 use std::ops::Range;
 

@@ -37,7 +37,8 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Counts processed keys, and shows the progress: as a bar on a terminal, and otherwise as a line at intervals.
+/// Counts processed keys, and shows the progress: as a bar on a terminal, and otherwise as a line at
+/// intervals.
 pub(crate) struct ProgressMeter {
     label: String,
     unit: &'static str,
@@ -130,7 +131,8 @@ impl LeftOut {
         Ok(())
     }
 
-    /// Prints the first command of each category that has not taken effect, and whose keys the cut-over copies again.
+    /// Prints the first command of each category that has not taken effect, and whose keys the cut-over
+    /// copies again.
     pub(crate) fn defer(&self, kind: &str, key: Option<&[u8]>) {
         let mut kinds = locked(&self.deferred);
         if kinds.len() < KINDS_MAX && kinds.insert(kind.to_owned()) {

@@ -1,8 +1,9 @@
-//! Before a cut-over, copies the keys that differ from the source again, if replicated commands may have had other results.
+//! Before a cut-over, copies the keys that differ from the source again, if replicated commands may have had
+//! other results.
 //!
-//! Modules replicate their commands verbatim, and the result can differ in Quorate: RedisJSON rounds some doubles, the source may have
-//! other defaults for filters, and many releases of RedisBloom do not replicate the data of `CF.LOADCHUNK`. Any other command can fail,
-//! for example on an option that Quorate lacks.
+//! Modules replicate their commands verbatim, and the result can differ in Quorate: RedisJSON rounds some
+//! doubles, the source may have other defaults for filters, and many releases of RedisBloom do not replicate
+//! the data of `CF.LOADCHUNK`. Any other command can fail, for example on an option that Quorate lacks.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -21,7 +22,8 @@ const SCAN_COUNT: u64 = 900;
 /// The copies are committed when they reach this size.
 const BATCH_BYTES: usize = 8 << 20;
 
-/// The source has received a write, so a copy could contain a command that is still in the stream. Or the replies to copies were lost.
+/// The source has received a write, so a copy could contain a command that is still in the stream. Or the
+/// replies to copies were lost.
 #[derive(Debug, thiserror::Error)]
 #[error("the check must be repeated")]
 struct MustRepeat;

@@ -31,8 +31,8 @@ pub(crate) struct ReplicationLink<'a> {
     /// Returns true when the link should be abandoned.
     should_stop: &'a dyn Fn() -> bool,
     rdb_only: bool,
-    /// The bytes that are sent to the primary each second. Empty before the full sync, which starts only after `repl-diskless-sync-delay`
-    /// of silence.
+    /// The bytes that are sent to the primary each second. Empty before the full sync, which starts only
+    /// after `repl-diskless-sync-delay` of silence.
     keepalive: Vec<u8>,
     keepalive_sent: Instant,
 }
@@ -45,7 +45,8 @@ impl<'a> ReplicationLink<'a> {
         should_stop: &'a dyn Fn() -> bool,
     ) -> io::Result<Self> {
         let mut client = login.connect(addr, QUERY_TIMEOUT)?;
-        // Error replies are ignored. Valkey sends TTLs of members only to a replica that announces a version which supports them.
+        // Error replies are ignored. Valkey sends TTLs of members only to a replica that announces a version
+        // which supports them.
         client.call(&["REPLCONF", "capa", "eof", "capa", "psync2"])?;
         client.call(&if rdb_only {
             ["REPLCONF", "rdb-only", "1"]

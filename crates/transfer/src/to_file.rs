@@ -1,4 +1,5 @@
-//! `quorate export`: writes the RDB file that a Redis replica would receive in a full sync, from a running cluster or from a backup.
+//! `quorate export`: writes the RDB file that a Redis replica would receive in a full sync, from a running
+//! cluster or from a backup.
 
 use std::fs;
 use std::io::{BufWriter, Seek, Write};
@@ -32,7 +33,8 @@ pub fn export(command: &Export) -> anyhow::Result<ExitCode> {
             Item::Key(key) => {
                 ensure!(
                     *key.name != *KEY,
-                    "an import into this cluster is not finished: keys may be missing, and TTLs may be postponed"
+                    "an import into this cluster is not finished: keys may be missing, and TTLs may be \
+                     postponed"
                 );
                 meter.add(1);
                 module_keys += u64::from(key.is_of_module());
@@ -79,8 +81,8 @@ pub fn export(command: &Export) -> anyhow::Result<ExitCode> {
         print_line(format!("left out: {module_keys} JSON documents and filters"));
     } else if module_keys > 0 {
         print_line(format!(
-            "WARNING: the file has {module_keys} JSON documents and filters. A server without their modules (ReJSON, bf) cannot load \
-             it. Use --skip-modules to skip them"
+            "WARNING: the file has {module_keys} JSON documents and filters. A server without their modules \
+             (ReJSON, bf) cannot load it. Use --skip-modules to skip them"
         ));
     }
     file.as_file().sync_all()?;

@@ -10,8 +10,8 @@ use crate::connection::Connection;
 use crate::progress::print_line;
 use crate::translate::is_module_command;
 
-/// Creates all users with their password hashes. Skips the user that runs the import, because changing it could lock the import out.
-/// Deletes previously imported users that no longer exist on the source.
+/// Creates all users with their password hashes. Skips the user that runs the import, because changing it
+/// could lock the import out. Deletes previously imported users that no longer exist on the source.
 pub(crate) fn import(source: &mut Connection, checkpoint: &mut Checkpoint) -> anyhow::Result<()> {
     let (list, me) = (source.call(0, &[b"ACL", b"LIST"])?, checkpoint.conn.call(0, &[b"ACL", b"WHOAMI"])?);
     let mut users = Vec::new();
@@ -58,7 +58,8 @@ pub(crate) fn import(source: &mut Connection, checkpoint: &mut Checkpoint) -> an
     Ok(())
 }
 
-/// Whether a rule refers to a command or category that Quorate does not have. A rule that closes a selector must be kept.
+/// Whether a rule refers to a command or category that Quorate does not have. A rule that closes a selector
+/// must be kept.
 fn names_unknown_command(rule: &[u8], categories: &[Value]) -> bool {
     match rule {
         [.., b')'] | [_, b'@', b'a', b'l', b'l'] => false,

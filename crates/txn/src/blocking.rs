@@ -1,7 +1,8 @@
 //! Blocking commands (BLPOP, XREAD BLOCK, ...) whose keys are in several shards.
 //!
-//! No shard knows of these blocked clients. The gateway node checks its own replicas after entries are applied, and wakes the clients to
-//! try again. Clients that would pop an element from a key try one at a time, in arrival order.
+//! No shard knows of these blocked clients. The gateway node checks its own replicas after entries are
+//! applied, and wakes the clients to try again. Clients that would pop an element from a key try one at a
+//! time, in arrival order.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,8 +25,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// A database, a key, and what the key must contain to serve the client.
 type WaitKey = (usize, Vec<u8>, BlockedOn);
 
-/// The result of [`may_serve`](quorate_keyspace::Keyspace::may_serve): `Some` if the key is worth a try, with a number that changes with
-/// the key.
+/// The result of [`may_serve`](quorate_keyspace::Keyspace::may_serve): `Some` if the key is worth a try, with
+/// a number that changes with the key.
 pub(crate) type ReadyMark = Option<u64>;
 
 /// The clients blocked on one key, in arrival order, each with the key's mark at its last unsuccessful try.
@@ -164,9 +165,11 @@ impl BlockedClient {
         self.wait_keys.iter().map(|wait_key| marks.get(wait_key).copied().flatten()).collect()
     }
 
-    /// Joins the wait queues after an unsuccessful try. The keys must still be locked or unchanged, so that no later write is missed (R38).
+    /// Joins the wait queues after an unsuccessful try. The keys must still be locked or unchanged, so that
+    /// no later write is missed (R38).
     ///
-    /// Keys in non-hosted shards may change after a try without locks. Such a try passes their marks from before it.
+    /// Keys in non-hosted shards may change after a try without locks. Such a try passes their marks from
+    /// before it.
     pub(crate) fn enqueue(&self, marks_before: Option<&[ReadyMark]>) {
         let blocked_clients = &self.node.txn_state.blocked_clients;
         for (at, wait_key) in self.wait_keys.iter().enumerate() {

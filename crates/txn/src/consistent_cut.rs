@@ -17,7 +17,8 @@ const LACKS_SHARDS: CommandError = CommandError::fixed(
     "ERR this node does not hold all shards: ask a node with --role reader, or export a backup",
 );
 
-/// Calls `look` while the replicas of this node contain every write acknowledged before the call, and no partly applied transaction.
+/// Calls `look` while the replicas of this node contain every write acknowledged before the call, and no
+/// partly applied transaction.
 ///
 /// With several shards this locks all of them, so the future must not be cancelled.
 pub async fn with_consistent_cut<T>(

@@ -1,4 +1,5 @@
-//! The retry loop of a cross-shard request: lock the keys, execute, commit, reply. Lock contention restarts it after a backoff.
+//! The retry loop of a cross-shard request: lock the keys, execute, commit, reply. Lock contention restarts
+//! it after a backoff.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -103,7 +104,8 @@ async fn run_with_retries(
                 request.reply(&mut |reply| reply.null_array())
             }
             Err(TxnError::Retry(failure)) if has_backed_off || request.time_left().is_zero() => {
-                // A blocked client stays blocked under any lock contention, unless that would stall its wait queue.
+                // A blocked client stays blocked under any lock contention, unless that would stall its wait
+                // queue.
                 let Some(blocked_client) = blocked_client
                     .filter(|blocked_client| failure == Failure::Held && !blocked_client.consumes())
                 else {
@@ -128,7 +130,8 @@ async fn run_with_retries(
     }
 }
 
-/// Whether the request is known to change state that all shards share. SCRIPT is excluded: SCRIPT LOAD usually loads a known script.
+/// Whether the request is known to change state that all shards share. SCRIPT is excluded: SCRIPT LOAD
+/// usually loads a known script.
 fn changes_shared_state(request: &Request) -> bool {
     let mut elements = request.elements();
     let (Some(element), None) = (elements.next(), elements.next()) else { return false };
@@ -193,10 +196,12 @@ async fn attempt(
         // Nothing to commit. The transaction takes effect at an instant when it held all its locks.
         request.with_timeout(txn.confirm_locks()).await.map_err(TxnError::Failed)??;
     } else {
-        // The commit has its own timeout. Cutting it short would report UNKNOWN for an outcome that is about to be known.
+        // The commit has its own timeout. Cutting it short would report UNKNOWN for an outcome that is about
+        // to be known.
         let commits = txn.commit(time_ms, ran.steps).await?;
         if needs.all.is_some() || request.has_messages() {
-            // Wait for the participants: commands that a node answers locally, such as INFO, AUTH and PUBLISH, do not check for locks.
+            // Wait for the participants: commands that a node answers locally, such as INFO, AUTH and
+            // PUBLISH, do not check for locks.
             let _late = request.with_timeout(commits).await;
         }
     }
@@ -241,7 +246,8 @@ async fn acquire_locks(
 
 /// Executes the request in the workspace. If all shards are locked, it reruns until no key is missing.
 fn run_in_workspace(request: &Request, input: &mut RunInput) -> (Replies, RunResult) {
-    // A script that follows a chain of keys reruns once per key. At some point it is cheaper to load all keys.
+    // A script that follows a chain of keys reruns once per key. At some point it is cheaper to load all
+    // keys.
     let mut room = None;
     loop {
         let (replies, ran) = request.run(input);

@@ -1,4 +1,5 @@
-//! The gateway node of a transaction: the node that its client is connected to, and that drives the two-phase commit.
+//! The gateway node of a transaction: the node that its client is connected to, and that drives the two-phase
+//! commit.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -101,8 +102,8 @@ impl Gateway {
     }
 }
 
-/// State shared by the cross-shard transactions of a node: the workspace, the lock queue, the blocked clients and the
-/// waiting pipelines.
+/// State shared by the cross-shard transactions of a node: the workspace, the lock queue, the blocked clients
+/// and the waiting pipelines.
 #[derive(Default)]
 pub struct TxnState {
     pub(crate) workspace: RefCell<Workspace>,

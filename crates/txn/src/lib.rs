@@ -1,20 +1,22 @@
 //! Cross-shard transactions: two-phase commit, lock contention and lock resolution.
 //!
-//! This crate executes the commands, scripts and MULTI/EXEC transactions whose keys are in several shards. The *gateway node*, which the
-//! client is connected to, drives each transaction:
+//! This crate executes the commands, scripts and MULTI/EXEC transactions whose keys are in several shards.
+//! The *gateway node*, which the client is connected to, drives each transaction:
 //!
-//! 1. **Prepare.** It locks the keys through the Raft log of each participating shard. The first shard locked is the *coordinator shard*.
-//! 2. **Execute.** It runs the commands in a [`Workspace`](quorate_keyspace::Workspace), on the locked keys. This yields the replies and
-//!    the writes of each participant.
-//! 3. **Commit.** It writes the *commit record* to the coordinator shard. That entry is the commit point. The other participants then apply
-//!    their writes and release their locks.
+//! 1. **Prepare.** It locks the keys through the Raft log of each participating shard. The first shard locked
+//!    is the *coordinator shard*.
+//! 2. **Execute.** It runs the commands in a [`Workspace`](quorate_keyspace::Workspace), on the locked keys.
+//!    This yields the replies and the writes of each participant.
+//! 3. **Commit.** It writes the *commit record* to the coordinator shard. That entry is the commit point. The
+//!    other participants then apply their writes and release their locks.
 //!
-//! **Lock contention.** No transaction waits while it holds a lock, so there are no deadlocks (R32). On a conflict it releases all its
-//! locks, backs off and retries. A released key goes to the oldest transaction that was refused it (R33). A command that cannot get its
-//! locks within `write-timeout` fails with `CLUSTERDOWN HELD`.
+//! **Lock contention.** No transaction waits while it holds a lock, so there are no deadlocks (R32). On a
+//! conflict it releases all its locks, backs off and retries. A released key goes to the oldest transaction
+//! that was refused it (R33). A command that cannot get its locks within `write-timeout` fails with
+//! `CLUSTERDOWN HELD`.
 //!
-//! **Lock resolution.** Locks never expire (R25). If a gateway node fails, the leader of each locked shard asks the coordinator shard for
-//! the outcome, and then commits or aborts.
+//! **Lock resolution.** Locks never expire (R25). If a gateway node fails, the leader of each locked shard
+//! asks the coordinator shard for the outcome, and then commits or aborts.
 //!
 //! | module | contents |
 //! |---|---|
@@ -62,7 +64,8 @@ pub use read::{read_barrier, watch};
 pub use resolve_locks::resolve_all_locks;
 pub use shared_locks::{PipelinePart, execute_pipeline};
 
-/// Starts the background tasks: lock resolution, pipelines, waking of blocked clients, and counting of evictable keys.
+/// Starts the background tasks: lock resolution, pipelines, waking of blocked clients, and counting of
+/// evictable keys.
 pub fn spawn_tasks(node: &Rc<Gateway>) {
     spawn_local(resolve_locks::run_lock_resolver(node.clone()));
     spawn_local(shared_locks::run_pipelines(node.clone()));
@@ -89,7 +92,8 @@ async fn run(request: Rc<Request>, only_reads: bool) {
     }
 }
 
-/// Executes a command that `shard` has rerouted, in the right shard or across shards. Then resumes the commands pipelined behind it.
+/// Executes a command that `shard` has rerouted, in the right shard or across shards. Then resumes the
+/// commands pipelined behind it.
 pub async fn execute_rerouted(node: Rc<Gateway>, shard: usize, rerouted: Rerouted) {
     let spread = only_element(&rerouted.payload).shard_set(&node.shards.slot_map());
     match spread {
@@ -110,7 +114,8 @@ pub async fn execute_rerouted(node: Rc<Gateway>, shard: usize, rerouted: Reroute
     }
 }
 
-/// Executes a MULTI/EXEC transaction that touches several shards. One that only reads first tries without locks.
+/// Executes a MULTI/EXEC transaction that touches several shards. One that only reads first tries without
+/// locks.
 pub async fn exec(node: Rc<Gateway>, client: Rc<dyn Client>, transaction: Transaction, only_reads: bool) {
     let (payload, locals) = transaction.into_payload(client.user()).await;
     run(Request::new(node, client, payload, locals), only_reads).await;

@@ -1,9 +1,11 @@
 //! `QUORATE LOAD`: stores the keys of a restored cluster that has started without them.
 //!
-//! Each chunk is one transaction. Log 0 records the number of the next chunk, so a repeated load skips what is done, a failed chunk stops
-//! the later ones, and a finished load cannot overwrite anything. Until the load has finished, sessions refuse commands on keys.
+//! Each chunk is one transaction. Log 0 records the number of the next chunk, so a repeated load skips what
+//! is done, a failed chunk stops the later ones, and a finished load cannot overwrite anything. Until the
+//! load has finished, sessions refuse commands on keys.
 //!
-//! The transaction checks and advances that number under a lock. If it stalls and loses the lock to another load, it cannot commit (R25).
+//! The transaction checks and advances that number under a lock. If it stalls and loses the lock to another
+//! load, it cannot commit (R25).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -21,7 +23,8 @@ use crate::two_phase_commit::{Attempt, CONFLICT, LockRequest, TxnError, WritesBy
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// The lock of the load, in log 0. Locks on slots exclude each other, and this one covers no key.
 const NO_SLOTS: Range<u16> = 0..0;
-/// In place of a chunk, it ends the load without the remaining keys. It is shorter than the checksum of a chunk.
+/// In place of a chunk, it ends the load without the remaining keys. It is shorter than the checksum of a
+/// chunk.
 const ABANDON: &[u8] = b"abandon";
 
 const NOT_EXPECTED: CommandError = CommandError::fixed(
@@ -79,7 +82,8 @@ async fn next_chunk(node: &Rc<Gateway>, id: &[u8]) -> Result<u64, CommandError> 
         .ok_or(NOT_EXPECTED)
 }
 
-/// Executes the steps of chunk `number`, each in the log of its key, if the cluster still waits for it. A chunk without steps ends the load.
+/// Executes the steps of chunk `number`, each in the log of its key, if the cluster still waits for it. A
+/// chunk without steps ends the load.
 async fn store(
     node: &Rc<Gateway>,
     txn: &mut Attempt,

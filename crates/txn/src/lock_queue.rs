@@ -1,4 +1,5 @@
-//! Reduces lock contention: transactions of one node that name the same keys run one at a time, in arrival order.
+//! Reduces lock contention: transactions of one node that name the same keys run one at a time, in arrival
+//! order.
 //!
 //! The locks in the shards would serialize them too, but each conflict there costs log entries.
 
@@ -14,7 +15,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::request::Keys;
 
-/// The longest wait in a queue that does not advance. The transaction ahead may be waiting for a shard that this one does not need.
+/// The longest wait in a queue that does not advance. The transaction ahead may be waiting for a shard that
+/// this one does not need.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Closed when a transaction leaves the queue.

@@ -1,8 +1,8 @@
 //! Optimistic cross-shard reads, which take no locks and write no log entries.
 //!
-//! A read records the version of each key, passes a read barrier on every shard involved, and checks the versions again. If none has
-//! changed, all the values coexisted at one instant between request and reply, so the read is linearizable.
-//! [`spread_read`] does the same with shards that this node does not host.
+//! A read records the version of each key, passes a read barrier on every shard involved, and checks the
+//! versions again. If none has changed, all the values coexisted at one instant between request and reply, so
+//! the read is linearizable. [`spread_read`] does the same with shards that this node does not host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -24,7 +24,8 @@ use crate::two_phase_commit::error_of;
 
 /// Optimistic attempts before a read falls back to locking.
 const ATTEMPTS: usize = 3;
-/// The most pairs of a key and a database that a read records for scripts and transactions. It does so in the event loop (R20).
+/// The most pairs of a key and a database that a read records for scripts and transactions. It does so in the
+/// event loop (R20).
 const VERSIONS_MAX: usize = 32 << 10;
 /// How often to check whether a lock has been released.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -71,7 +72,8 @@ pub(crate) enum ReadResult {
     NeedsLocks,
 }
 
-/// Whether the request is XREAD BLOCK, which consumes nothing. Any number of those wake at once, so they cannot all lock their keys.
+/// Whether the request is XREAD BLOCK, which consumes nothing. Any number of those wake at once, so they
+/// cannot all lock their keys.
 pub(crate) fn is_blocking_read(request: &Request) -> bool {
     let mut elements = request.elements();
     let (Some(Element::Command { args, .. }), None) = (elements.next(), elements.next()) else {
@@ -90,7 +92,8 @@ pub(crate) fn is_compound(element: &Element<'_>) -> bool {
     }
 }
 
-/// Whether a script or a transaction can run with the scripts of the shard `base`, and its watched keys in hosted shards are unchanged.
+/// Whether a script or a transaction can run with the scripts of the shard `base`, and its watched keys in
+/// hosted shards are unchanged.
 pub(crate) fn runs_without_locks(node: &Gateway, base: usize, element: &Element<'_>) -> bool {
     let shards = node.shards.opened();
     let only_reads_keys = |args: &[&[u8]]| {
@@ -231,7 +234,8 @@ fn try_reply(request: &Request, seen: &[SeenKey], now_ms: u64) -> Attempted {
     ran.blocked.map_or(Attempted::Replied, Attempted::Blocks)
 }
 
-/// The WATCH tokens of `keys`, each no older than this call. Without a leader a token may be stale, which EXEC detects.
+/// The WATCH tokens of `keys`, each no older than this call. Without a leader a token may be stale, which
+/// EXEC detects.
 pub async fn watch(node: &Gateway, db: usize, keys: &[Vec<u8>]) -> BTreeMap<Vec<u8>, WatchToken> {
     let mut by_shard = BTreeMap::<usize, Vec<Vec<u8>>>::new();
     keys.iter().for_each(|key| by_shard.entry(node.shards.of(key)).or_default().push(key.clone()));
@@ -249,10 +253,11 @@ pub async fn watch(node: &Gateway, db: usize, keys: &[Vec<u8>]) -> BTreeMap<Vec<
     join_all(each).await.into_iter().flatten().collect()
 }
 
-/// The WATCH tokens of `keys`, taken after their current locks are released: a transaction that has committed but is not yet applied here
-/// must not break the watch.
+/// The WATCH tokens of `keys`, taken after their current locks are released: a transaction that has committed
+/// but is not yet applied here must not break the watch.
 ///
-/// Retries while a later transaction locks the whole shard. Keys have no version then, and EXEC would fail although nothing has changed.
+/// Retries while a later transaction locks the whole shard. Keys have no version then, and EXEC would fail
+/// although nothing has changed.
 async fn tokens_after_release(
     node: &Gateway,
     shard: &Replica,
@@ -273,7 +278,8 @@ async fn tokens_after_release(
     }
 }
 
-/// Waits until the current holders of locks on `keys` have released them. `None` means all locks in the shard.
+/// Waits until the current holders of locks on `keys` have released them. `None` means all locks in the
+/// shard.
 pub async fn until_released(
     node: &Gateway,
     shard: &Replica,
@@ -289,7 +295,8 @@ pub async fn until_released(
     Ok(())
 }
 
-/// Waits until this node has applied everything that `shards` had committed at the time of the call. Fails if it cannot confirm that.
+/// Waits until this node has applied everything that `shards` had committed at the time of the call. Fails if
+/// it cannot confirm that.
 pub async fn read_barrier(
     node: &Gateway,
     shards: impl IntoIterator<Item = usize>,

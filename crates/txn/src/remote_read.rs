@@ -1,5 +1,5 @@
-//! What a transaction gets from the shards that this node does not host: the small values of its keys, and the answers of their leaders to
-//! commands on the large ones (see [`RemoteKeys`]).
+//! What a transaction gets from the shards that this node does not host: the small values of its keys, and
+//! the answers of their leaders to commands on the large ones (see [`RemoteKeys`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,12 +25,12 @@ const NS_PER_BYTE: u128 = 10;
 const FREE_ROUNDS: usize = 16;
 
 pub(crate) const TOO_LARGE: CommandError = CommandError::fixed(
-    "ERR the command was not applied: it needs keys of several shards, and more than 256 MB of one that this node does not hold. Give \
-     the keys one {tag}, or send it to a node that QUORATE SHARDS names",
+    "ERR the command was not applied: it needs keys of several shards, and more than 256 MB of one that this \
+     node does not hold. Give the keys one {tag}, or send it to a node that QUORATE SHARDS names",
 );
 const TOO_MANY_ROUNDS: CommandError = CommandError::fixed(
-    "ERR the command was not applied: it needs more round trips to the nodes of other shards than fit into write-timeout. Give the keys \
-     one {tag}, or declare them",
+    "ERR the command was not applied: it needs more round trips to the nodes of other shards than fit into \
+     write-timeout. Give the keys one {tag}, or declare them",
 );
 
 /// The fetched keys, as one partial keyspace per shard, and the keys that were too large for that.
@@ -49,7 +49,8 @@ pub struct RemoteReads {
 }
 
 impl RemoteReads {
-    /// Fetches those of `keys` that are new, from the non-hosted shards among `shards`. The request must have locked them.
+    /// Fetches those of `keys` that are new, from the non-hosted shards among `shards`. The request must have
+    /// locked them.
     pub(crate) async fn fetch(
         &mut self,
         request: &Request,
@@ -135,7 +136,8 @@ impl RemoteReads {
         Ok(())
     }
 
-    /// Gets what the last run has lacked: the large values that it needs whole, a listing, and the answers to its calls.
+    /// Gets what the last run has lacked: the large values that it needs whole, a listing, and the answers to
+    /// its calls.
     pub(crate) async fn complete_run(&mut self, request: &Request) -> Result<(), TxnError> {
         self.count_round(request)?;
         // A script that calls again and again is served sooner by the values.
@@ -179,7 +181,8 @@ impl RemoteReads {
         (self.rounds * ROUND_BYTES).max(usize::try_from(in_time).unwrap_or(usize::MAX)).min(BYTES_MAX / 4)
     }
 
-    /// Whether a script that finds one key after the other is served sooner by all keys of the non-hosted shards.
+    /// Whether a script that finds one key after the other is served sooner by all keys of the non-hosted
+    /// shards.
     pub(crate) fn are_all_keys_worth_fetching(&self, node: &Gateway) -> bool {
         let bytes =
             node.shards.sum(|shard| if shard.is_non_hosting() { shard.shard_size().bytes } else { 0 });

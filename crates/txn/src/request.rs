@@ -87,8 +87,9 @@ impl Request {
 
     /// Runs a step that waits for shards and changes no data, within the timeout.
     ///
-    /// The step gets a grace period of 20 % of `write-timeout`, by default enough for a failover. The time may have been spent in scripts
-    /// or in the lock queue, and a step that is making progress should not be cut short.
+    /// The step gets a grace period of 20 % of `write-timeout`, by default enough for a failover. The time
+    /// may have been spent in scripts or in the lock queue, and a step that is making progress should not be
+    /// cut short.
     pub(crate) async fn with_timeout<T>(&self, step: impl Future<Output = T>) -> Result<T, CommandError> {
         if is_injected(Bug::TimeoutForEachStep) {
             return Ok(step.await);
@@ -118,8 +119,8 @@ impl Request {
         self.node.replica.with_keyspace_on_executor(move |_| f(&this)).await
     }
 
-    /// Executes the request in the node's workspace, on the current contents of the shards. Returns its replies and its writes, and changes
-    /// no shard.
+    /// Executes the request in the node's workspace, on the current contents of the shards. Returns its
+    /// replies and its writes, and changes no shard.
     pub(crate) fn run(&self, input: &mut RunInput) -> (Replies, RunResult) {
         let (node, shards) = (&self.node, self.node.shards.all());
         let mut workspace = node.txn_state.workspace.borrow_mut();
@@ -162,7 +163,8 @@ impl Request {
         node.restart_timer();
         let mut ran =
             input.remote_reads.with(node, input.base, |base| workspace.run(base, &header, &mut draft));
-        // A shard that this node does not host seems to lack every script. It gets one only if it could have run it alone.
+        // A shard that this node does not host seems to lack every script. It gets one only if it could have
+        // run it alone.
         let is_one_shard =
             input.keys.iter().map(|key| node.shards.of(key)).collect::<BTreeSet<_>>().len() == 1;
         let gets_scripts =
@@ -199,7 +201,8 @@ impl Request {
         }
     }
 
-    /// Calls `run` on the executor until the request needs nothing more of its large values in other `shards`.
+    /// Calls `run` on the executor until the request needs nothing more of its large values in other
+    /// `shards`.
     pub(crate) async fn run_to_end(
         self: &Rc<Self>,
         mut input: RunInput,
@@ -223,7 +226,8 @@ impl Request {
         }
     }
 
-    /// Sends the invalidations of expired keys. A shard deletes such a key only after the lock is released, which is after the reply.
+    /// Sends the invalidations of expired keys. A shard deletes such a key only after the lock is released,
+    /// which is after the reply.
     fn report_expired_keys(&self, input: &RunInput) {
         let Some(host) = self.node.host().filter(|host| host.tracks_keys()) else { return };
         for key in &input.keys {

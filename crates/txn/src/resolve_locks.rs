@@ -1,7 +1,8 @@
 //! Lock resolution: finishes the cross-shard transactions whose gateway node has failed.
 //!
-//! The leader of a shard that still has locks of such a transaction asks the coordinator shard for the outcome, and commits or aborts
-//! accordingly (R25). The same task runs the commands of jobs that need other shards.
+//! The leader of a shard that still has locks of such a transaction asks the coordinator shard for the
+//! outcome, and commits or aborts accordingly (R25). The same task runs the commands of jobs that need other
+//! shards.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -92,8 +93,8 @@ pub(crate) async fn run_lock_resolver(node: Rc<Gateway>) {
     }
 }
 
-/// The non-hosting nodes that hold locks in a shard and will soon be presumed dead. The leader probes them; otherwise a long transaction
-/// could never commit.
+/// The non-hosting nodes that hold locks in a shard and will soon be presumed dead. The leader probes them;
+/// otherwise a long transaction could never commit.
 fn silent_lock_holders(shard: &Replica) -> BTreeSet<u64> {
     let holders = shard.with_keyspace(|k| k.stale_locks(u64::MAX));
     let mut nodes: BTreeSet<u64> = holders.iter().map(|(tid, _)| tid.node).collect();
@@ -102,7 +103,8 @@ fn silent_lock_holders(shard: &Replica) -> BTreeSet<u64> {
     nodes
 }
 
-/// Whether the gateway node of a transaction still drives it, as far as this node knows. A false negative is safe.
+/// Whether the gateway node of a transaction still drives it, as far as this node knows. A false negative is
+/// safe.
 fn has_live_gateway(node: &Gateway, tid: TxnId) -> bool {
     let first = node.replica.consensus();
     let identity = first.identity();
@@ -145,7 +147,8 @@ async fn resolve_lock(node: Rc<Gateway>, tid: TxnId, coordinator: usize, shard: 
     }
 }
 
-/// Commits or aborts every transaction that has locks in a shard. After a log has lost entries, gateway nodes may have finished them.
+/// Commits or aborts every transaction that has locks in a shard. After a log has lost entries, gateway nodes
+/// may have finished them.
 pub async fn resolve_all_locks(node: &Rc<Gateway>, shard: usize) -> Result<(), CommandError> {
     for (tid, coordinator) in node.shards.opened()[shard].locks().await? {
         resolve_lock(node.clone(), tid, coordinator as usize, shard).await;
@@ -171,7 +174,8 @@ async fn run_job_commands(node: Rc<Gateway>, shard: usize) {
     }
 }
 
-/// The commit time of a transaction and the writes of `shard`, unless that shard is known to have applied them.
+/// The commit time of a transaction and the writes of `shard`, unless that shard is known to have applied
+/// them.
 async fn participant_writes(
     node: &Gateway,
     tid: TxnId,
@@ -181,8 +185,9 @@ async fn participant_writes(
     node.shards.opened()[coordinator].part_of(tid, shard as u64).await.ok()?
 }
 
-/// Commits a transaction at the participants that have not acknowledged it. If its gateway node has left the cluster, also acknowledges the
-/// commit record on that node's behalf, so that the record can be dropped (R27).
+/// Commits a transaction at the participants that have not acknowledged it. If its gateway node has left the
+/// cluster, also acknowledges the commit record on that node's behalf, so that the record can be dropped
+/// (R27).
 async fn recover_commit(node: Rc<Gateway>, tid: TxnId, coordinator: usize, others: Vec<u64>) {
     let all = node.shards.opened();
     if !node.cluster.view().members.contains_key(&tid.node) {

@@ -1,8 +1,9 @@
 //! Pipelines over several logs, under shared locks (R130 to R134).
 //!
-//! The gateway node combines all its waiting pipelines into one transaction. Each log prepares its commands, log 0 orders the transaction
-//! among those of all nodes, and each log runs its commands in that order. This takes three rounds, however many pipelines use the same
-//! keys. If the transaction cannot commit, nothing of it takes effect, and the callers execute their pipelines in another way (R131).
+//! The gateway node combines all its waiting pipelines into one transaction. Each log prepares its commands,
+//! log 0 orders the transaction among those of all nodes, and each log runs its commands in that order. This
+//! takes three rounds, however many pipelines use the same keys. If the transaction cannot commit, nothing of
+//! it takes effect, and the callers execute their pipelines in another way (R131).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -61,8 +62,8 @@ pub(crate) struct PipelineQueue {
     finished: RefCell<Vec<(TxnId, Vec<usize>)>>,
 }
 
-/// Executes a pipeline in program order. Returns false if nothing was executed and no reply was written. Otherwise each part has all its
-/// replies.
+/// Executes a pipeline in program order. Returns false if nothing was executed and no reply was written.
+/// Otherwise each part has all its replies.
 pub async fn execute_pipeline(node: &Gateway, parts: Vec<PipelinePart>) -> bool {
     let (queue, (is_done, outcome)) = (&node.txn_state.pipelines, oneshot::channel());
     queue.waiting.borrow_mut().push_back(Pipeline { parts, is_done });
@@ -70,7 +71,8 @@ pub async fn execute_pipeline(node: &Gateway, parts: Vec<PipelinePart>) -> bool 
     outcome.await.is_ok()
 }
 
-/// Whether a command that has met a shared lock may take one too. If that keeps failing, it takes exclusive locks instead.
+/// Whether a command that has met a shared lock may take one too. If that keeps failing, it takes exclusive
+/// locks instead.
 pub(crate) fn may_take(node: &Gateway, rerouted: &Rerouted) -> bool {
     only_element(&rerouted.payload).may_share_locks()
         && node.replica.with_keyspace(Keyspace::grants_shared_locks)
@@ -79,7 +81,8 @@ pub(crate) fn may_take(node: &Gateway, rerouted: &Rerouted) -> bool {
         && rerouted.since().elapsed() < patience(node)
 }
 
-/// Executes such a command under a shared lock, with the similar ones behind it (R132). Returns the commands that remain.
+/// Executes such a command under a shared lock, with the similar ones behind it (R132). Returns the commands
+/// that remain.
 pub(crate) async fn execute_rerouted(node: &Gateway, log: usize, rerouted: Rerouted) -> ParkedPipeline {
     let (slot_map, mut commands, mut count) = (node.shards.slot_map(), BatchBuilder::new(), 0);
     for element in rerouted
@@ -260,7 +263,8 @@ impl Transaction {
         });
     }
 
-    /// Has the other logs run the commands of a committed transaction. The next transaction can share their entries.
+    /// Has the other logs run the commands of a committed transaction. The next transaction can share their
+    /// entries.
     fn run(mut self) {
         let (node, tid) = (self.node.clone(), self.tid);
         let (logs, runs): (Vec<_>, Vec<_>) = node.replica.with_keyspace(|k| {

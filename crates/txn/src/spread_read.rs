@@ -2,7 +2,8 @@
 //!
 //! 1. The read takes the version of each key. With the remote versions it fetches the small values.
 //! 2. It runs in the workspace, with calls to the leaders for the large values.
-//! 3. Each shard confirms behind a read index that its keys are unlocked and unchanged. Only then does the client get the replies.
+//! 3. Each shard confirms behind a read index that its keys are unlocked and unchanged. Only then does the
+//!    client get the replies.
 //!
 //! Every value was read between steps 1 and 3, so all of them coexisted at the end of step 1.
 

@@ -68,7 +68,8 @@ pub struct Attempt {
 }
 
 impl Attempt {
-    /// Starts an attempt. `age_ms` is the time of the transaction's first attempt, which sets its priority in lock conflicts.
+    /// Starts an attempt. `age_ms` is the time of the transaction's first attempt, which sets its priority in
+    /// lock conflicts.
     pub fn new(node: &Rc<Gateway>, age_ms: u64) -> Self {
         Self {
             node: node.clone(),
@@ -79,14 +80,15 @@ impl Attempt {
         }
     }
 
-    /// Chooses the coordinator shard, which the first [`Self::prepare`] must lock. Only its own writes are logged once.
+    /// Chooses the coordinator shard, which the first [`Self::prepare`] must lock. Only its own writes are
+    /// logged once.
     #[must_use]
     pub fn coordinated_by(self, coordinator: usize) -> Self {
         Self { coordinator: Some(coordinator), ..self }
     }
 
-    /// The prepare phase: acquires more locks, in all shards concurrently. Unless one was chosen, the lowest shard of the first call
-    /// becomes the coordinator shard.
+    /// The prepare phase: acquires more locks, in all shards concurrently. Unless one was chosen, the lowest
+    /// shard of the first call becomes the coordinator shard.
     pub async fn prepare(&mut self, wanted: &BTreeMap<usize, LockRequest<'_>>) -> Result<(), TxnError> {
         let Some(first) = wanted.keys().next() else { return Ok(()) };
         let (coordinator, age) =
@@ -135,10 +137,11 @@ impl Attempt {
         outcome
     }
 
-    /// Confirms that all granted locks were held at the same instant. This is so if the coordinator shard still has its lock, because no
-    /// participant releases before it does (R25).
+    /// Confirms that all granted locks were held at the same instant. This is so if the coordinator shard
+    /// still has its lock, because no participant releases before it does (R25).
     ///
-    /// If this node stalled between two grants, other nodes may have presumed it dead and resolved the first lock.
+    /// If this node stalled between two grants, other nodes may have presumed it dead and resolved the first
+    /// lock.
     pub(crate) async fn confirm_locks(&self) -> Result<(), TxnError> {
         let Some(coordinator) = self.coordinator.filter(|_| !is_injected(Bug::LockAssumedAfterPause)) else {
             return Ok(());
@@ -158,8 +161,8 @@ impl Attempt {
         self.shards.iter().map(time).max().unwrap_or_default()
     }
 
-    /// Writes the commit record. On success the commits at the other participants have been sent, ahead of anything that this node sends
-    /// later. The returned task ends when they are applied.
+    /// Writes the commit record. On success the commits at the other participants have been sent, ahead of
+    /// anything that this node sends later. The returned task ends when they are applied.
     pub async fn commit(
         &mut self,
         time_ms: u64,
@@ -185,7 +188,8 @@ impl Attempt {
             }
             b"+VOID\r\n" => Err(CONFLICT),
             error if error.starts_with(b"-UNKNOWN") => {
-                // The outcome is unknown, and only the coordinator shard may decide it for the participants (R25).
+                // The outcome is unknown, and only the coordinator shard may decide it for the participants
+                // (R25).
                 self.shards.clear();
                 spawn_local(async move {
                     if abort_unless_committed(&node.shards.opened()[coordinator], tid).await {
@@ -201,8 +205,8 @@ impl Attempt {
 
     /// Releases the locks that no commit record covers.
     ///
-    /// A transaction that will retry keeps its priority over younger ones for these keys (R33). Otherwise the release carries its time, so
-    /// that keys that it saw as expired stay expired (R30).
+    /// A transaction that will retry keeps its priority over younger ones for these keys (R33). Otherwise the
+    /// release carries its time, so that keys that it saw as expired stay expired (R30).
     pub fn release<T>(self, outcome: &Result<T, TxnError>) {
         let time_ms = if let Err(TxnError::Retry(_)) = outcome { 0 } else { self.time_ms().max(1) };
         for shard in self.shards {
@@ -251,7 +255,8 @@ pub(crate) fn finish_participant(
     write_until_applied(shard, b"\0part", tid, vec![time_ms.to_string().into(), writes])
 }
 
-/// Tells the coordinator shard that `shards` have committed. An empty list says that the gateway node knows the outcome.
+/// Tells the coordinator shard that `shards` have committed. An empty list says that the gateway node knows
+/// the outcome.
 pub(crate) fn acknowledge(
     coordinator: &Replica,
     tid: TxnId,
@@ -265,7 +270,8 @@ pub(crate) fn acknowledge(
     )
 }
 
-/// Aborts a transaction at its coordinator shard, unless it has committed. Returns true if it is aborted and can never commit.
+/// Aborts a transaction at its coordinator shard, unless it has committed. Returns true if it is aborted and
+/// can never commit.
 pub(crate) async fn abort_unless_committed(coordinator: &Replica, tid: TxnId) -> bool {
     write_until_applied(coordinator, b"\0void", tid, Vec::new()).await != b"+DONE\r\n"
 }

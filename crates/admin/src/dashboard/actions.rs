@@ -1,4 +1,5 @@
-//! `POST /dashboard/qjob`: retries and cancels jobs, and pauses and resumes a queue. It is the console's only write.
+//! `POST /dashboard/qjob`: retries and cancels jobs, and pauses and resumes a queue. It is the console's only
+//! write.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! An in-process client session. It logs in with the browser's credentials, and its commands pass the same checks as those of any other
-//! client.
+//! An in-process client session. It logs in with the browser's credentials, and its commands pass the same
+//! checks as those of any other client.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,6 +1,8 @@
-//! The view of the whole cluster: this node's status, and the reports that it collects from the other nodes over the cluster bus.
+//! The view of the whole cluster: this node's status, and the reports that it collects from the other nodes
+//! over the cluster bus.
 //!
-//! The endpoints are public, so the traffic that they cause on the bus is limited regardless of the number of callers.
+//! The endpoints are public, so the traffic that they cause on the bus is limited regardless of the number of
+//! callers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -109,7 +111,8 @@ impl ClusterView {
     async fn reports(&self) -> (NodeStatus, BTreeMap<u64, (Instant, Report)>) {
         let mut collected = self.collected.lock().await;
         if collected.at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
-            // Set twice: a caller that disconnects cancels the collection, and callers that have waited for it must not repeat it.
+            // Set twice: a caller that disconnects cancels the collection, and callers that have waited for
+            // it must not repeat it.
             collected.at = Some(Instant::now());
             self.collect(&mut collected.reports).await;
             collected.at = Some(Instant::now());

@@ -1,4 +1,5 @@
-//! Shows the start of a JSON document. A large document is read value by value, so that no node serializes all of it.
+//! Shows the start of a JSON document. A large document is read value by value, so that no node serializes
+//! all of it.
 //!
 //! The result is text, because a browser would round large integers and reorder members.
 
@@ -116,7 +117,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Starts an array or object. Its first [`VALUES_MAX`] children suffice, because reading stops before the last of them.
+    /// Starts an array or object. Its first [`VALUES_MAX`] children suffice, because reading stops before the
+    /// last of them.
     fn open(&mut self, [open, close]: [char; 2], children: impl Iterator<Item = (String, String)>) {
         self.text.push(open);
         self.steps.push(Step::Close(close));

@@ -1,4 +1,5 @@
-//! The static files of the console, which are embedded in the binary. The scripts are ES modules that browsers load as they are.
+//! The static files of the console, which are embedded in the binary. The scripts are ES modules that
+//! browsers load as they are.
 
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";

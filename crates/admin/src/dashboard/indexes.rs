@@ -1,4 +1,5 @@
-//! The console's endpoint that lists search indexes. It reads this node's statistics, and so does not wait for a backfill.
+//! The console's endpoint that lists search indexes. It reads this node's statistics, and so does not wait
+//! for a backfill.
 
 use std::cmp::Reverse;
 
@@ -19,7 +20,8 @@ const WORD_BYTES_MAX: usize = 256;
 /// The bytes that are shown of a definition.
 const DEFINITION_BYTES_MAX: usize = 8 << 10;
 
-/// The body of `/dashboard/indexes`: the largest indexes that the user may inspect, and the number of all of them.
+/// The body of `/dashboard/indexes`: the largest indexes that the user may inspect, and the number of all of
+/// them.
 pub(super) async fn list(
     dashboard: &Dashboard,
     user: &User,

@@ -1,7 +1,8 @@
 //! `/dashboard`: the console, a web UI on the HTTP port.
 //!
-//! It shows the whole cluster as this node sees it, also during a partition. Statistics are public, like those of `/status`. Everything
-//! with a key name needs an ACL user, and runs as ordinary commands of that user.
+//! It shows the whole cluster as this node sees it, also during a partition. Statistics are public, like
+//! those of `/status`. Everything with a key name needs an ACL user, and runs as ordinary commands of that
+//! user.
 //!
 //! | module | contents |
 //! |---|---|
@@ -47,8 +48,8 @@ pub use cluster::ClusterView;
 pub(crate) use request::Request;
 
 /// The content security policy: the page loads nothing from other sites, and cannot be framed.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
-                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// The only path that accepts POST.
 pub(crate) const ACTION_PATH: &str = "/dashboard/qjob";
@@ -109,7 +110,8 @@ impl Dashboard {
         self.cluster.get().context(STARTING)
     }
 
-    /// The user whose permissions decide which queue and index names a scrape shows. A failed login does not fail the scrape.
+    /// The user whose permissions decide which queue and index names a scrape shows. A failed login does not
+    /// fail the scrape.
     pub(crate) async fn user_of_scrape(&self, caller: Caller, headers: &HeaderMap) -> Option<Arc<User>> {
         match self.auth.authenticate(&caller, headers) {
             Authentication::User(user) => Some(user),

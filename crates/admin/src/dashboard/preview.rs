@@ -1,6 +1,8 @@
-//! Reads a RESP2 reply of any size in bounded memory and short steps. It keeps only the start of long strings and inner arrays.
+//! Reads a RESP2 reply of any size in bounded memory and short steps. It keeps only the start of long strings
+//! and inner arrays.
 //!
-//! The session already [truncates](Reply::preview) most long strings. This covers the rest, such as replies of a region with an older release.
+//! The session already [truncates](Reply::preview) most long strings. This covers the rest, such as replies
+//! of a region with an older release.
 
 use anyhow::{Context, bail, ensure};
 use quorate_keyspace::Reply;
@@ -13,7 +15,8 @@ use crate::pacing::take_turn;
 const KEPT_BYTES_MAX: usize = 4 << 20;
 /// Enough for a cursor, a score or the ID of a stream entry.
 pub(super) const STRING_BYTES_MIN: usize = 48;
-/// The elements that are kept of an array at [`INNER_DEPTH`] or deeper, such as the fields and values of a stream entry.
+/// The elements that are kept of an array at [`INNER_DEPTH`] or deeper, such as the fields and values of a
+/// stream entry.
 const INNER_ELEMENTS_MAX: usize = 256;
 const INNER_DEPTH: usize = 2;
 /// Replies with more elements to keep are refused.
@@ -184,7 +187,19 @@ mod tests {
     async fn what_is_too_long_is_skipped_and_the_next_reply_is_intact() {
         let (long, inner) = ("x".repeat(100_000), "*1\r\n:1\r\n".repeat(300));
         let input = format!(
-            "$100000\r\n{long}\r\n-{long}\r\n*1\r\n*1\r\n*300\r\n{inner}|1\r\n+length\r\n:9\r\n$1\r\na\r\n$5\r\nab"
+            "$100000\r\n\
+             {long}\r\n\
+             -{long}\r\n\
+             *1\r\n\
+             *1\r\n\
+             *300\r\n\
+             {inner}|1\r\n\
+             +length\r\n\
+             :9\r\n\
+             $1\r\n\
+             a\r\n\
+             $5\r\n\
+             ab"
         );
         let mut reader = Reader::new(input.as_bytes());
         assert_eq!(reader.reply().await.unwrap(), Preview::Bulk(vec![b'x'; Reply::PREVIEW_BYTES], 100_000));

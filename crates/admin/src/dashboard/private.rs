@@ -1,4 +1,5 @@
-//! The console's endpoints that need an ACL user. Each request runs its commands in a [session](super::client) of that user.
+//! The console's endpoints that need an ACL user. Each request runs its commands in a
+//! [session](super::client) of that user.
 
 use std::sync::Arc;
 use std::time::Duration;

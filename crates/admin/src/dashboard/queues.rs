@@ -20,7 +20,8 @@ const QUEUES_MAX: usize = 100;
 /// The number of jobs on a page.
 const JOBS: &[u8] = b"20";
 
-/// The body of `/dashboard/queues`: the largest queues that the user could find with SCAN, with their current counts.
+/// The body of `/dashboard/queues`: the largest queues that the user could find with SCAN, with their current
+/// counts.
 pub(super) async fn list(
     dashboard: &Dashboard,
     user: &User,
@@ -59,7 +60,8 @@ pub(super) async fn list(
     Ok(json!({ "queues": queues }))
 }
 
-/// The body of `/dashboard/queue`. `counts` is null if the queue does not exist. `allowed` lists the user's actions.
+/// The body of `/dashboard/queue`. `counts` is null if the queue does not exist. `allowed` lists the user's
+/// actions.
 pub(super) async fn describe(
     dashboard: &Dashboard,
     user: &User,
@@ -78,8 +80,8 @@ pub(super) async fn describe(
     Ok(json!({ "name": show(&name), "counts": counts, "allowed": allowed }))
 }
 
-/// The reply of QINFO. Its `oldest-ms` counts up to the last log entry, and so stands still in an idle cluster. That of the statistics
-/// counts up to now.
+/// The reply of QINFO. Its `oldest-ms` counts up to the last log entry, and so stands still in an idle
+/// cluster. That of the statistics counts up to now.
 fn counts(reply: &Preview, oldest_ms: u64) -> Map<String, Json> {
     let mut counts = to_object(reply);
     if let Some(oldest) = counts.get_mut("oldest-ms") {

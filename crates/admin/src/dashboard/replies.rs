@@ -47,7 +47,8 @@ pub(super) fn to_json(value: &Preview) -> Json {
     }
 }
 
-/// Truncates the elements of a page. Returns the full length of each truncated string and array, by its JSON pointer.
+/// Truncates the elements of a page. Returns the full length of each truncated string and array, by its JSON
+/// pointer.
 pub(super) fn truncate(page: &mut [Preview]) -> Map<String, Json> {
     let most = (PAGE_BYTES / count_long(page).max(1)).clamp(STRING_BYTES_MIN, ELEMENT_BYTES_MAX);
     let mut cut = Map::new();

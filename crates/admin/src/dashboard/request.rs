@@ -8,7 +8,8 @@ use percent_encoding::percent_decode_str;
 
 use crate::auth::Caller;
 
-/// The console's scripts send this header. A browser lets another site send it only after a CORS preflight, which a node never permits.
+/// The console's scripts send this header. A browser lets another site send it only after a CORS preflight,
+/// which a node never permits.
 const CONSOLE_HEADER: &str = "x-quorate-console";
 
 /// A request to the console.
@@ -48,15 +49,18 @@ impl Request {
         given.map_or_else(|| default.to_owned(), |value| String::from_utf8_lossy(&value).into_owned())
     }
 
-    /// Whether a script has sent the request. It shows its own sign-in form, so the browser must not ask for a password.
+    /// Whether a script has sent the request. It shows its own sign-in form, so the browser must not ask for
+    /// a password.
     pub(super) fn is_from_script(&self) -> bool {
         self.headers.contains_key(CONSOLE_HEADER)
     }
 
-    /// Whether the request may change data: it comes from the console itself, or from a program that is not a browser.
+    /// Whether the request may change data: it comes from the console itself, or from a program that is not a
+    /// browser.
     pub(super) fn is_same_origin(&self) -> bool {
         let is_own = match (self.headers.get("sec-fetch-site"), self.headers.get(ORIGIN)) {
-            // This header stays true behind a reverse proxy that changes `Host`. Browsers send it only to HTTPS and loopback.
+            // This header stays true behind a reverse proxy that changes `Host`. Browsers send it only to
+            // HTTPS and loopback.
             (Some(site), _) => site == "same-origin",
             (None, Some(origin)) => {
                 let host = origin.to_str().ok().and_then(|origin| origin.split_once("://"));

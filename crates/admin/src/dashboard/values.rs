@@ -18,7 +18,8 @@ const NAME_BYTES: usize = 1 << 10;
 const ELEMENTS: u64 = 100;
 /// The bytes on a page of a string.
 const STRING_BYTES: u64 = 4 << 10;
-/// A stream entry can have any number of fields. A page is therefore read in growing steps, until it has [`STREAM_BYTES`].
+/// A stream entry can have any number of fields. A page is therefore read in growing steps, until it has
+/// [`STREAM_BYTES`].
 const STREAM_STEPS: [usize; 5] = [1, 4, 15, 40, 40];
 const STREAM_BYTES: usize = 256 << 10;
 /// How many jobs are shown of each state.
@@ -30,7 +31,8 @@ const START: &str = "0";
 /// Some elements, and the cursor of the next page.
 type Page = (Vec<Preview>, String);
 
-/// The body of `/dashboard/keys`. A key whose name is too long for a URL has no `id`. An empty `kind` means all types.
+/// The body of `/dashboard/keys`. A key whose name is too long for a URL has no `id`. An empty `kind` means
+/// all types.
 pub(super) async fn list(
     client: &mut InProcessClient,
     cursor: &str,

@@ -10,10 +10,11 @@ pub(crate) const HIDDEN: &str = "(hidden)";
 /// A longer name is truncated and followed by its hash.
 const NAME_BYTES_MAX: usize = 1024;
 
-/// The value of a label, to which `prometheus-client` adds the escapes of the exposition format. Different names get different labels.
+/// The value of a label, to which `prometheus-client` adds the escapes of the exposition format. Different
+/// names get different labels.
 ///
-/// Ordinary text keeps its value. Any other name gets a value that contains `\x`: the name with its backslashes doubled and its
-/// unprintable bytes as `\xNN`.
+/// Ordinary text keeps its value. Any other name gets a value that contains `\x`: the name with its
+/// backslashes doubled and its unprintable bytes as `\xNN`.
 pub(crate) fn label(name: &[u8]) -> String {
     match std::str::from_utf8(name) {
         _ if name.len() > NAME_BYTES_MAX => {

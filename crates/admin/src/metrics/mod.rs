@@ -1,8 +1,9 @@
 //! `/metrics`: the statistics of a node for Prometheus, in the OpenMetrics text format.
 //!
-//! [`origins`] has the counters of cache origins, [`proxy`] has the metrics of a proxy, `regions` those of an active-active region,
-//! `search` those of search indexes, and `label` encodes label values. The HELP texts also generate `docs/reference/metrics.md`.
-//! `queues` collects those of job queues. `report` selects the statistics for the console.
+//! [`origins`] has the counters of cache origins, [`proxy`] has the metrics of a proxy, `regions` those of an
+//! active-active region, `search` those of search indexes, and `label` encodes label values. The HELP texts
+//! also generate `docs/reference/metrics.md`. `queues` collects those of job queues. `report` selects the
+//! statistics for the console.
 
 pub(crate) mod label;
 pub mod origins;
@@ -211,8 +212,9 @@ impl SharedStats {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).indexes.clone()
     }
 
-    /// Renders the body of `/metrics`. `refused_callers` counts the connections that the bus has refused, by reason. The queues and
-    /// indexes whose names `may_see` rejects are aggregated under the label `(hidden)`.
+    /// Renders the body of `/metrics`. `refused_callers` counts the connections that the bus has refused, by
+    /// reason. The queues and indexes whose names `may_see` rejects are aggregated under the label
+    /// `(hidden)`.
     pub fn render(
         &self,
         status: NodeStatus,
@@ -244,7 +246,8 @@ impl SharedStats {
     }
 }
 
-/// Converts OpenMetrics text to the Prometheus 0.0.4 format, in which the metadata of a counter uses the `_total` name.
+/// Converts OpenMetrics text to the Prometheus 0.0.4 format, in which the metadata of a counter uses the
+/// `_total` name.
 pub(crate) fn as_prometheus_text(page: &str) -> String {
     let counters: Vec<&str> =
         page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
@@ -303,7 +306,8 @@ impl Collector for NodeMetrics {
         let gauges = [
             (
                 "ready",
-                "1 if this node can serve linearizable reads, and is neither shutting down nor a recovering voter",
+                "1 if this node can serve linearizable reads, and is neither shutting down nor a recovering \
+                 voter",
                 ready,
             ),
             (
@@ -358,7 +362,8 @@ impl Collector for NodeMetrics {
             ),
             (
                 "certificate_renewal_due_seconds",
-                "Unix timestamp from which the node warns that its TLS certificate or one of its CAs expires (NaN without a certificate)",
+                "Unix timestamp from which the node warns that its TLS certificate or one of its CAs expires \
+                 (NaN without a certificate)",
                 status.certificate_renewal_due.map_or(f64::NAN, |due| due as f64),
             ),
             (
@@ -369,7 +374,8 @@ impl Collector for NodeMetrics {
             ("regions", "Number of regions", status.regions.len() as f64),
             (
                 "standby_stored_lag_seconds",
-                "The standby region has stored all writes older than this (+Inf if unknown, NaN without a standby)",
+                "The standby region has stored all writes older than this (+Inf if unknown, NaN without a \
+                 standby)",
                 of_standby(|region| region.stored_ms) / 1000.0,
             ),
             (
@@ -406,23 +412,26 @@ impl Collector for NodeMetrics {
             ("backups_enabled", "1 if backup-to is set", f64::from(figures.backups_enabled)),
             (
                 "backups_complete_seconds",
-                "Unix timestamp before which all acknowledged writes can be restored from backup-to (NaN if the current state is \
-                 not restorable, or another node ships the backups)",
+                "Unix timestamp before which all acknowledged writes can be restored from backup-to (NaN if \
+                 the current state is not restorable, or another node ships the backups)",
                 figures.backups.complete_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0),
             ),
             (
                 "backups_since_seconds",
-                "Unix timestamp from which every moment can be restored from backup-to (NaN like backups_complete_seconds)",
+                "Unix timestamp from which every moment can be restored from backup-to (NaN like \
+                 backups_complete_seconds)",
                 figures.backups.window.map_or(f64::NAN, |window| window.since_ms as f64 / 1000.0),
             ),
             (
                 "backups_oldest_seconds",
-                "Unix timestamp of the oldest state that can be restored from backup-to (NaN like backups_complete_seconds)",
+                "Unix timestamp of the oldest state that can be restored from backup-to (NaN like \
+                 backups_complete_seconds)",
                 figures.backups.window.map_or(f64::NAN, |window| window.oldest_ms as f64 / 1000.0),
             ),
             (
                 "backups_retention_short",
-                "1 if the directory in backup-to has so little space that the log expires before backup-window ends, or soon will",
+                "1 if the directory in backup-to has so little space that the log expires before \
+                 backup-window ends, or soon will",
                 f64::from(figures.backups.is_short_of_space()),
             ),
             (
@@ -473,7 +482,8 @@ impl Collector for NodeMetrics {
             ),
             (
                 "maxmemory_bytes",
-                "Memory limit above which keys are evicted or writes are refused; search-memory-limit on a reader of a spread cluster; 0 means no limit",
+                "Memory limit above which keys are evicted or writes are refused; search-memory-limit on a \
+                 reader of a spread cluster; 0 means no limit",
                 figures.memory_use.1 as f64,
             ),
         ];
@@ -518,7 +528,8 @@ impl Collector for NodeMetrics {
                 ConstGauge::new(value(shard) as f64).encode(family.encode_family(&labels)?)?;
             }
         }
-        let help = "Jobs in a queue by state, for the 100 largest queues. The others are summed as (others), with an empty db";
+        let help = "Jobs in a queue by state, for the 100 largest queues. The others are summed as (others), \
+                    with an empty db";
         let mut family = encoder.encode_descriptor("jobs", help, None, MetricType::Gauge)?;
         let labels = |(db, name): &(Option<usize>, String)| {
             [("db", db.map(|db| db.to_string()).unwrap_or_default()), ("queue", name.clone())]
@@ -646,7 +657,8 @@ impl Collector for NodeMetrics {
         let count: Vec<_> =
             figures.families.iter().map(|(name, (calls, _))| (*name, *calls as f64)).collect();
         by_family("Commands executed, by family", "commands", &mut encoder, &count)?;
-        let help = "Time for which at least one shard was unavailable in the last day, week (7 days) and month (30 days)";
+        let help = "Time for which at least one shard was unavailable in the last day, week (7 days) and \
+                    month (30 days)";
         let mut family = encoder.encode_descriptor("down_seconds", help, None, MetricType::Gauge)?;
         for Downtime { window, down_ms, .. } in figures.downtime.iter().filter(|d| !d.window.is_empty()) {
             ConstGauge::new(*down_ms as f64 / 1000.0)
@@ -738,7 +750,8 @@ mod tests {
         );
     }
 
-    /// Metric names are a stable interface, because alerts depend on them. `UPDATE_DOCS=1` regenerates the document.
+    /// Metric names are a stable interface, because alerts depend on them. `UPDATE_DOCS=1` regenerates the
+    /// document.
     #[test]
     #[allow(clippy::disallowed_methods, reason = "a test that reads a document")]
     fn the_document_lists_all() {
@@ -763,7 +776,8 @@ mod tests {
         let document = std::fs::read_to_string(PATH).unwrap_or_default();
         assert!(
             document == out,
-            "docs/reference/metrics.md is out of date: UPDATE_DOCS=1 cargo test -p quorate-admin the_document_lists_all"
+            "docs/reference/metrics.md is out of date: UPDATE_DOCS=1 cargo test -p quorate-admin \
+             the_document_lists_all"
         );
     }
 

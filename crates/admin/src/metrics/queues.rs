@@ -9,7 +9,8 @@ use quorate_replica::Replica;
 
 /// Only this many job queues are reported by name.
 const QUEUES_MAX: usize = 100;
-/// The full slices in each interval of the statistics. With more queues, their figures are updated less often.
+/// The full slices in each interval of the statistics. With more queues, their figures are updated less
+/// often.
 const SLICES_MAX: usize = 10;
 /// Clients are served for this long between two slices.
 const PAUSE: Duration = Duration::from_millis(2);

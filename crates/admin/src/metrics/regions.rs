@@ -59,7 +59,8 @@ pub(super) fn encode(all: &ActiveRegions, encoder: &mut DescriptorEncoder<'_>) -
         ),
         (
             "region_changeset_bytes",
-            "Writes that this node retains for active-active regions; region-backlog-max limits those of its own region",
+            "Writes that this node retains for active-active regions; region-backlog-max limits those of its \
+             own region",
             all.retained_bytes as f64,
         ),
     ];

@@ -35,7 +35,8 @@ pub(crate) struct QueueSummary {
     pub(crate) oldest_ms: u64,
 }
 
-/// The public figures of a node. Times are Unix milliseconds on its clock, except for those of the certificate, which are seconds.
+/// The public figures of a node. Times are Unix milliseconds on its clock, except for those of the
+/// certificate, which are seconds.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Figures {

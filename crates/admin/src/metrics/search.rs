@@ -22,7 +22,8 @@ const OF_INDEXES: [(&str, &str, Figure, Combine); 6] = [
     ("search_index_documents", "Documents in a search index", |index| index.statistics.documents as f64, SUM),
     (
         "search_index_failures",
-        "Documents that a search index leaves out because a field has an invalid value or a limit is exceeded",
+        "Documents that a search index leaves out because a field has an invalid value or a limit is \
+         exceeded",
         |index| index.statistics.failures as f64,
         SUM,
     ),

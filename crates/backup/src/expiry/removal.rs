@@ -13,7 +13,8 @@ use crate::positions;
 use crate::progress::WarningKind;
 use crate::saver::Saver;
 
-/// A directory keeps room for two base backups, and this much or a fifth of its disk. That exceeds the reserve of a node on the same disk.
+/// A directory keeps room for two base backups, and this much or a fifth of its disk. That exceeds the
+/// reserve of a node on the same disk.
 const RESERVE_BYTES_MAX: u64 = 1 << 30;
 /// The warning comes about this long before the window shrinks.
 const NOTICE_MS: u64 = 3_600_000;
@@ -22,7 +23,10 @@ impl Saver {
     /// Like [`Self::remove_expired`], but a failure only raises a warning.
     pub(crate) fn apply_retention(&self, listing: &mut Listing, is_cancelled: &AtomicBool) {
         let warning = self.remove_expired(listing, is_cancelled).err().map(|error| {
-            format!("old backups cannot be removed: {error:#}. If a lifecycle rule of the store removes them, set backup-keep to 0")
+            format!(
+                "old backups cannot be removed: {error:#}. If a lifecycle rule of the store removes \
+                     them, set backup-keep to 0"
+            )
         });
         self.progress.warn(WarningKind::Retention, warning);
     }
@@ -63,7 +67,8 @@ impl Saver {
         Ok(())
     }
 
-    /// Replaces the start file. That follows the removal, because a restore ignores the log before it, and a store may refuse to delete.
+    /// Replaces the start file. That follows the removal, because a restore ignores the log before it, and a
+    /// store may refuse to delete.
     fn record_start(&self, listing: &Listing, first: &Name) -> anyhow::Result<()> {
         let has_daily_backup = listing.files.keys().any(|name| name.is_backup() && name < first);
         let new = start_name(first);
@@ -74,7 +79,8 @@ impl Saver {
         earlier.filter(|file| *file != new).try_for_each(|file| self.store.remove(&file))
     }
 
-    /// Sets or clears the warning about space. Returns the bytes to free, but only if an earlier call has warned.
+    /// Sets or clears the warning about space. Returns the bytes to free, but only if an earlier call has
+    /// warned.
     fn check_space(&self, listing: &Listing) -> u64 {
         let (Policy::Age { .. }, Some((free, capacity))) = (self.policy, self.store.space()) else {
             return 0;
@@ -89,8 +95,8 @@ impl Saver {
         let warning = (free < reserve + margin).then(|| {
             let since = stats.window.map(|window| format!(" The window begins at {}.", utc(window.since_ms)));
             format!(
-                "the backup location {} has {} MB free. Below {} MB, the oldest log is removed although backup-window covers it.{} Add \
-                 space, or lower backup-window",
+                "the backup location {} has {} MB free. Below {} MB, the oldest log is removed although \
+                 backup-window covers it.{} Add space, or lower backup-window",
                 self.store.display_path(""),
                 free >> 20,
                 reserve >> 20,

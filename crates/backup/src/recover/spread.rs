@@ -53,14 +53,18 @@ pub(super) fn run(env: &Env, command: &cli::Recover, copies: StoredCopies) -> an
         |copy: &StoredCopy| json!({"dir": copy.dir, "last": {"term": copy.last.0, "index": copy.last.1}});
     let mut report = json!({"copies": copies.0.iter().map(|copies| copies.iter().map(as_json).collect()).collect::<Vec<Vec<_>>>()});
     if command.accept_loss {
-        let into = command.into.as_deref().context("nothing was changed: the cluster is spread. Name all surviving directories, and an empty one with --into")?;
+        let into = command.into.as_deref().context(
+            "nothing was changed: the cluster is spread. Name all \
+             surviving directories, and an empty one with --into",
+        )?;
         check_empty(env, into)?;
         let MergedCopies { state, kept, partial, lost } =
             copies.merge(env, command.before.map_or(RecoveryTarget::Newest, RecoveryTarget::Before))?;
         if let Some((shard, slots)) = lost.first().filter(|_| !command.yes) {
             bail!(
-                "nothing was changed: no directory has a copy of shard {shard} (slots {slots}). Add the directory of a node that hosted it, \
-                 or confirm with --yes that the keys of every shard without a copy are lost"
+                "nothing was changed: no directory has a copy of shard {shard} (slots {slots}). Add the \
+                 directory of a node that hosted it, or confirm with --yes that the keys of every shard \
+                 without a copy are lost"
             );
         }
         let partial: Vec<_> =

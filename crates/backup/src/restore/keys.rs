@@ -1,4 +1,5 @@
-//! `quorate restore --into`: restores keys that a running cluster lacks, from a backup or a copy of a data directory.
+//! `quorate restore --into`: restores keys that a running cluster lacks, from a backup or a copy of a data
+//! directory.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -76,8 +77,8 @@ impl Target {
         Ok(())
     }
 
-    /// Cluster version 6 rejects a stream payload with `MAXLEN` or `MAXAGE`. Restores such a stream without these settings, and then sets
-    /// them. For any other payload, returns the error with a hint at its cause.
+    /// Cluster version 6 rejects a stream payload with `MAXLEN` or `MAXAGE`. Restores such a stream without
+    /// these settings, and then sets them. For any other payload, returns the error with a hint at its cause.
     fn retry_at_level_6(&mut self, command: &[Vec<u8>]) -> io::Result<Value> {
         let Some((payload, retention)) = rdb::split_retention(&command[PAYLOAD]) else {
             let hint = rdb::requirement(&command[PAYLOAD]).map(|hint| format!(" ({hint})"));
@@ -107,8 +108,9 @@ pub(crate) fn run(
     let keyspace = read()?;
     ensure!(
         !has_live_import(&keyspace),
-        "this state is from before the cut-over of a live import, so its TTLs are postponed. Use a later one. Or restore it as a new \
-         cluster, run `quorate import --finish` there, and take the keys from a backup of that"
+        "this state is from before the cut-over of a live import, so its TTLs are postponed. Use a later \
+         one. Or restore it as a new cluster, run `quorate import --finish` there, and take the keys from a \
+         backup of that"
     );
     let mut target = Target { client: connect()?, commands: Vec::new(), bytes: 0, counts: Counts::default() };
     quorate_client::admin::disable_redirects(&mut target.client)?;
@@ -128,7 +130,8 @@ pub(crate) fn run(
         if locks > 0 { format!(", {locks} are locks and cannot be restored") } else { String::new() };
     writeln!(
         io::stdout(),
-        "{} keys match: {restored} restored, {exist} exist and were left, {expired} have expired, {failed} failed{left_out}",
+        "{} keys match: {restored} restored, {exist} exist and were left, {expired} have expired, {failed} \
+         failed{left_out}",
         restored + exist + expired + failed + locks
     )?;
     match first_error {

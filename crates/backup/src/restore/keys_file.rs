@@ -1,4 +1,5 @@
-//! `quorate restore --keys-to`: writes the keys as `QUORATE LOAD` commands, for a cluster that no single host can hold.
+//! `quorate restore --keys-to`: writes the keys as `QUORATE LOAD` commands, for a cluster that no single host
+//! can hold.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Seek, Write};
@@ -12,7 +13,8 @@ use tempfile::NamedTempFile;
 
 /// A chunk ends when it reaches this size.
 const CHUNK_BYTES: usize = 2 << 20;
-/// The same for queues. They come last and together, so that no job runs before the keys that it uses have arrived.
+/// The same for queues. They come last and together, so that no job runs before the keys that it uses have
+/// arrived.
 const QUEUE_CHUNK_BYTES: usize = 128 << 20;
 
 struct ChunkWriter {
@@ -59,7 +61,8 @@ impl ChunkWriter {
     }
 }
 
-/// Writes the keys at `moment` to a new file. Returns the rest of the state, which waits for them, and their number.
+/// Writes the keys at `moment` to a new file. Returns the rest of the state, which waits for them, and their
+/// number.
 pub(super) fn write(
     env: &Env,
     from: RecoverySource,

@@ -1,5 +1,5 @@
-//! `quorate restore`: verifies backups, and restores them into a new cluster. `keys` restores keys into a running cluster.
-//! `keys_file` writes all keys to a file, for a new cluster that starts without them.
+//! `quorate restore`: verifies backups, and restores them into a new cluster. `keys` restores keys into a
+//! running cluster. `keys_file` writes all keys to a file, for a new cluster that starts without them.
 
 pub(crate) mod keys;
 mod keys_file;
@@ -63,8 +63,10 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
             .inspect_err(|_| drop(std::fs::remove_file(path)))?;
         writeln!(
             io::stdout(),
-            "{found}\n{created}\nThe cluster starts without keys, and replies LOADING. When all nodes have joined and the shards are \
-             spread, load the keys: redis-cli --pipe --pipe-timeout 0 < {}",
+            "{found}\n\
+             {created}\n\
+             The cluster starts without keys, and replies LOADING. When all nodes have joined and the shards \
+             are spread, load the keys: redis-cli --pipe --pipe-timeout 0 < {}",
             path.display()
         )?;
         return Ok(ExitCode::SUCCESS);
@@ -90,7 +92,8 @@ fn cluster_with_secret_in(file: &Path) -> anyhow::Result<Predecessor> {
     }
 }
 
-/// Opens the source, and warns of each data directory whose log is damaged. Also returns the first word of the summary.
+/// Opens the source, and warns of each data directory whose log is damaged. Also returns the first word of
+/// the summary.
 fn open_source(env: &Env, command: &cli::Restore) -> anyhow::Result<(RecoverySource, &'static str)> {
     let first = Path::new(&command.from);
     let source = match &command.more[..] {
@@ -122,8 +125,9 @@ fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
         point_in_time::verify(archive)?;
     if is_unconfirmed {
         print_note(
-            "the newest log files do not identify their history, as in releases up to 0.2.0. If the cluster's volumes were ever restored, \
-             only a later base backup can show whether these files join two histories"
+            "the newest log files do not identify their history, as in releases up to 0.2.0. If the \
+             cluster's volumes were ever restored, only a later base backup can show whether these files \
+             join two histories"
                 .to_owned(),
         );
     }
@@ -172,9 +176,9 @@ pub(crate) fn create_cluster(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let new = runtime.block_on(restore_replacing(env, state, dir, predecessor))?;
     Ok(format!(
-        "{dir} is now the data directory of node {}, the only one of the new cluster {:016x}. Start it with `quorate server \
-         --data-dir {dir}` and its own --listen. Other nodes --join it with empty data directories and a copy of its \
-         cluster-secret.",
+        "{dir} is now the data directory of node {}, the only one of the new cluster {:016x}. Start it with \
+         `quorate server --data-dir {dir}` and its own --listen. Other nodes --join it with empty data \
+         directories and a copy of its cluster-secret.",
         new.node_id,
         new.cluster,
         dir = dir.display(),

@@ -20,8 +20,8 @@ use crate::progress::WarningKind;
 use crate::source::Source;
 
 impl Shipper<'_, '_> {
-    /// Resumes shipping where the files in the location end. Returns false if the node cannot tell yet whether it may, or has left the
-    /// chain.
+    /// Resumes shipping where the files in the location end. Returns false if the node cannot tell yet
+    /// whether it may, or has left the chain.
     pub(super) async fn resume(&mut self, source: &mut impl Source) -> anyhow::Result<bool> {
         let mut listing = Listing::read(&self.saver.store, Some(&self.cluster))?;
         let ends = ChainEnds::compare(&self.saver.store, &listing, source).await?;
@@ -51,7 +51,8 @@ impl Shipper<'_, '_> {
         }
         for shard in 0..self.cursors.len() {
             let Some(cursor) = self.cursor_at_end(source, &ends, shard).await? else {
-                // If the other shards continued, a restore could combine their entries with another history of this one.
+                // If the other shards continued, a restore could combine their entries with another history
+                // of this one.
                 self.cursors.fill_with(ShardCursor::default);
                 self.break_chain(&format!(
                     "the node has discarded the log of shard {shard} where the files end"
@@ -63,7 +64,8 @@ impl Shipper<'_, '_> {
         Ok(true)
     }
 
-    /// The cursor after the last log file of a shard, or else after a later base backup. `None` if the log may continue from neither.
+    /// The cursor after the last log file of a shard, or else after a later base backup. `None` if the log
+    /// may continue from neither.
     async fn cursor_at_end(
         &mut self,
         source: &mut impl Source,
@@ -100,8 +102,8 @@ impl Shipper<'_, '_> {
         Ok(None)
     }
 
-    /// Looks for another history among the log files that another process has added. A running copy of the cluster writes such files, and
-    /// a virtual machine that was reverted with its memory finds its own.
+    /// Looks for another history among the log files that another process has added. A running copy of the
+    /// cluster writes such files, and a virtual machine that was reverted with its memory finds its own.
     pub(super) async fn find_foreign_file(
         &self,
         source: &mut impl Source,
@@ -119,7 +121,8 @@ impl Shipper<'_, '_> {
         Ok(None)
     }
 
-    /// Gives the cluster's backups a new ID, because `foreign` is not in its history. Nothing more is written under the old one.
+    /// Gives the cluster's backups a new ID, because `foreign` is not in its history. Nothing more is written
+    /// under the old one.
     pub(super) async fn leave_chain(
         &mut self,
         source: &mut impl Source,

@@ -21,8 +21,9 @@ const OTHERS: &[&str] = &[
     "RESTLESS",
 ];
 
-/// Whether a variable is a service link. For each service NAME, Kubernetes and Docker set `NAME_PORT=tcp://…`, `NAME_PORT_6379_TCP…`,
-/// `NAME_SERVICE_HOST` and `NAME_SERVICE_PORT…`. With a service `quorate-http`, the first has the name of a parameter.
+/// Whether a variable is a service link. For each service NAME, Kubernetes and Docker set
+/// `NAME_PORT=tcp://…`, `NAME_PORT_6379_TCP…`, `NAME_SERVICE_HOST` and `NAME_SERVICE_PORT…`. With a service
+/// `quorate-http`, the first has the name of a parameter.
 #[must_use]
 pub fn is_service_link(name: &str, value: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();

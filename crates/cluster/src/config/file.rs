@@ -1,4 +1,5 @@
-//! Configuration files, in TOML or Redis syntax. The first setting determines which: `name = value` or `name value`.
+//! Configuration files, in TOML or Redis syntax. The first setting determines which: `name = value` or
+//! `name value`.
 //!
 //! - `toml`, `redis`: the two readers.
 //! - `text`, `words`: character encodings, and splitting and quoting of Redis lines.
@@ -27,7 +28,8 @@ use super::{Config, ConfigError, PARAMETERS, Parameter};
 
 /// File system access for files that a configuration file refers to. This module does no I/O itself.
 pub trait Files {
-    /// The files that a pattern such as `conf.d/*.conf` matches, in order. A relative pattern starts at `dir`.
+    /// The files that a pattern such as `conf.d/*.conf` matches, in order. A relative pattern starts at
+    /// `dir`.
     ///
     /// # Errors
     /// Why a directory cannot be listed.
@@ -101,7 +103,8 @@ enum Syntax {
 }
 
 impl Syntax {
-    /// Detects the syntax, and returns the line number of the first setting. A text without settings is valid in both.
+    /// Detects the syntax, and returns the line number of the first setting. A text without settings is valid
+    /// in both.
     fn of(text: &str) -> (Self, usize) {
         let is_setting = |line: &&str| !line.is_empty() && !line.starts_with('#');
         let mut lines = text.lines().map(str::trim).enumerate();
@@ -115,8 +118,8 @@ impl Syntax {
 }
 
 impl Config {
-    /// Applies a configuration file on top of the current values. Returns notes for the operator about lines that have no effect and values
-    /// that were replaced.
+    /// Applies a configuration file on top of the current values. Returns notes for the operator about lines
+    /// that have no effect and values that were replaced.
     ///
     /// Values are not checked against each other. See [`Self::check`].
     ///
@@ -136,19 +139,21 @@ impl Config {
         })
     }
 
-    /// Declares that the environment or the command line names an `aclfile`. The `aclfile` of a configuration file is then not read.
+    /// Declares that the environment or the command line names an `aclfile`. The `aclfile` of a configuration
+    /// file is then not read.
     pub fn expect_aclfile(&self) {
         self.lock().external_users = Some(Vec::new());
     }
 
-    /// The names of the users in that `aclfile`. CONFIG REWRITE does not write them, because a copy in the configuration file would outlive
-    /// their removal from the `aclfile`.
+    /// The names of the users in that `aclfile`. CONFIG REWRITE does not write them, because a copy in the
+    /// configuration file would outlive their removal from the `aclfile`.
     #[must_use]
     pub fn external_users(&self) -> Option<Vec<Vec<u8>>> {
         self.lock().external_users.clone()
     }
 
-    /// Adds the users of an `aclfile`, which replace configured users of the same names. Returns notes for the operator.
+    /// Adds the users of an `aclfile`, which replace configured users of the same names. Returns notes for
+    /// the operator.
     ///
     /// # Errors
     /// The error and its line.
@@ -175,8 +180,8 @@ pub(super) fn split_name(line: &str) -> (&str, &str) {
     line.split_at(line.find(|c: char| !c.is_alphanumeric() && c != '-').unwrap_or(line.len()))
 }
 
-/// Whether logs of commands hide the value of this parameter: that of a secret and, as in Redis, of `masteruser`. A misspelled name
-/// counts as the parameter that it resembles.
+/// Whether logs of commands hide the value of this parameter: that of a secret and, as in Redis, of
+/// `masteruser`. A misspelled name counts as the parameter that it resembles.
 #[must_use]
 pub fn is_redacted(name: &[u8]) -> bool {
     const TYPOS_MAX: usize = 2;

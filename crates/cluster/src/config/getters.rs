@@ -249,7 +249,8 @@ getters! {
     disk_free_min: u64 = "disk-free-min" bytes;
     /// The target number of voters.
     replication_factor: usize = "replication-factor" size;
-    /// How long all nodes must support a newer cluster version before it is activated; `None` waits for an operator.
+    /// How long all nodes must support a newer cluster version before it is activated; `None` waits for an
+    /// operator.
     upgrade_after: Option<Duration> = "upgrade-after" |slot| u64::try_from(slot.number()).ok().map(Duration::from_secs);
     /// The minimum number of voters besides the leader for writes to be accepted.
     min_replicas_to_write: usize = "min-replicas-to-write" size;
@@ -421,7 +422,8 @@ getters! {
 }
 
 impl Config {
-    /// Whether this node is a reader of a spread cluster. It then stores all shards, while `maxmemory` is meant for a node with some.
+    /// Whether this node is a reader of a spread cluster. It then stores all shards, while `maxmemory` is
+    /// meant for a node with some.
     #[must_use]
     pub fn is_exempt_from_maxmemory(&self) -> bool {
         self.is_reader() && self.spreads_shards()
@@ -433,8 +435,8 @@ impl Config {
         if self.is_exempt_from_maxmemory() { 0 } else { self.maxmemory() }
     }
 
-    /// Whether every TCP client must present a certificate: the plain port is closed, and the TLS port demands one or only the Unix
-    /// socket is open.
+    /// Whether every TCP client must present a certificate: the plain port is closed, and the TLS port
+    /// demands one or only the Unix socket is open.
     #[must_use]
     pub fn requires_client_certificates(&self) -> bool {
         let is_socket_only = || self.tls_port() == 0 && !self.unixsocket().is_empty();

@@ -71,14 +71,16 @@ pub enum Unit {
 /// The stored form of a value.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Setting {
-    /// Integers as they are, decimals as their bits, enums by position, booleans as 0 and 1, and percentages negated.
+    /// Integers as they are, decimals as their bits, enums by position, booleans as 0 and 1, and percentages
+    /// negated.
     Number(i64),
     /// All other kinds.
     Text(Arc<str>),
 }
 
 impl Kind {
-    /// Parses a value. `current` is the old value, which is needed because output buffer limits may be given for only some classes.
+    /// Parses a value. `current` is the old value, which is needed because output buffer limits may be given
+    /// for only some classes.
     pub(super) fn parse(&self, text: &str, current: &Setting) -> Result<Setting, String> {
         match *self {
             Self::Bool => parse_bool(text).map(|value| Setting::Number(value.into())),

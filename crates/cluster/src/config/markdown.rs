@@ -137,7 +137,8 @@ const COLUMNS: &str =
 /// Selects the parameters of a subject.
 #[derive(Clone, Copy)]
 enum Members {
-    /// Names separated by spaces; a trailing `*` makes a name a prefix. Excludes parameters that exist only for compatibility.
+    /// Names separated by spaces; a trailing `*` makes a name a prefix. Excludes parameters that exist only
+    /// for compatibility.
     Named(&'static str),
     /// The parameters whose description starts with this text.
     Described(&'static str),
@@ -168,7 +169,8 @@ const SUBJECTS: &[(&str, Members)] = &[
         "Clients",
         Members::Named(
             "timeout maxclients client-* proto-max-bulk-len announce-* sentinel-master-name \
-             tracking-table-max-keys notify-keyspace-events shutdown-drain moving-notice quorum-loss-disconnect",
+             tracking-table-max-keys notify-keyspace-events shutdown-drain moving-notice \
+             quorum-loss-disconnect",
         ),
     ),
     ("TLS", Members::Named("tls-*")),
@@ -192,22 +194,24 @@ const SUBJECTS: &[(&str, Members)] = &[
     (
         "Storage",
         Members::Named(
-            "dir appendfsync appendonly disk-free-min log-direct-io segment-size snapshot-log-size log-keep-size \
-             follower-log-max replay-time-max scrub-* discard-requests run-cross-shard-jobs",
+            "dir appendfsync appendonly disk-free-min log-direct-io segment-size snapshot-log-size \
+             log-keep-size follower-log-max replay-time-max scrub-* discard-requests run-cross-shard-jobs",
         ),
     ),
     (
         "Memory and eviction",
         Members::Named(
-            "maxmemory* history-* lfu-* pending-writes-max queue-memory-limit host-memory request-* activedefrag active-defrag-cycle-min \
-             active-defrag-cycle-max active-defrag-ignore-bytes active-defrag-threshold-*",
+            "maxmemory* history-* lfu-* pending-writes-max queue-memory-limit host-memory request-* \
+             activedefrag active-defrag-cycle-min active-defrag-cycle-max active-defrag-ignore-bytes \
+             active-defrag-threshold-*",
         ),
     ),
     ("Search", Members::Named("search-*")),
     (
         "Sharding and cores",
         Members::Named(
-            "shards shard-logs shard-placement shard-groups cores move-* fetch-value-max balance-after pipeline-order cluster-enabled redirect",
+            "shards shard-logs shard-placement shard-groups cores move-* fetch-value-max balance-after \
+             pipeline-order cluster-enabled redirect",
         ),
     ),
     ("Regions", Members::Named("region*")),

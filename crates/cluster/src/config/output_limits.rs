@@ -1,4 +1,5 @@
-//! `client-output-buffer-limit`: how many bytes of replies may be buffered for a client that does not read them.
+//! `client-output-buffer-limit`: how many bytes of replies may be buffered for a client that does not read
+//! them.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,6 +1,8 @@
-//! The parameter table, which drives CONFIG, the configuration file, `--set` and docs/reference/parameters.md.
+//! The parameter table, which drives CONFIG, the configuration file, `--set` and
+//! docs/reference/parameters.md.
 //!
-//! Each module has the records of one subject. `redis` has those that exist only for compatibility with Redis.
+//! Each module has the records of one subject. `redis` has those that exist only for compatibility with
+//! Redis.
 
 mod access;
 mod data;
@@ -34,7 +36,8 @@ pub enum Mutability {
     Live,
     /// Only at startup: by a restart for a node parameter, or at cluster bootstrap for a cluster-wide one.
     AtStart,
-    /// Never. Any value but the default is rejected with this reason. The parameter exists because clients set it.
+    /// Never. Any value but the default is rejected with this reason. The parameter exists because clients
+    /// set it.
     Never(&'static str),
 }
 

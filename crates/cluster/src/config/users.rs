@@ -36,7 +36,8 @@ impl UserLine {
         Ok(line)
     }
 
-    /// Removes a rejected word from an error unless it is clearly a rule, because it may be all or part of a password.
+    /// Removes a rejected word from an error unless it is clearly a rule, because it may be all or part of a
+    /// password.
     fn redact(&self, why: String) -> String {
         let may_be_password = |rule: &&Vec<u8>| !rule.first().is_some_and(|first| b"+-~%&(".contains(first));
         self.rules.iter().filter(may_be_password).fold(why, |why, rule| {

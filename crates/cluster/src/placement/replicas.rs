@@ -1,4 +1,5 @@
-//! Replica placement for `shard-placement spread`: the assignment of shards to nodes, and a pure function for its next change.
+//! Replica placement for `shard-placement spread`: the assignment of shards to nodes, and a pure function for
+//! its next change.
 
 use std::collections::BTreeMap;
 
@@ -108,7 +109,8 @@ impl ReplicaPlacement {
     ) -> Option<(u8, Vec<NodeId>, &'static str)> {
         let (voters, ShardSizes { shards, node_capacity: most }) = (&self.0[at], &input.sizes);
         if at + 1 >= prefs.shards && shards.get(at + 1).is_some_and(|bytes| *bytes <= EMPTIED_BYTES_MAX) {
-            // Commands for all shards still need this one's quorum. On the voters of shard 0 it cannot lose that alone (R144).
+            // Commands for all shards still need this one's quorum. On the voters of shard 0 it cannot lose
+            // that alone (R144).
             let stays = |m: &&Candidate| m.is_voter && input.leaving != Some(m.id);
             let mut first: Vec<_> = input.members.iter().filter(stays).map(|m| m.id).collect();
             first.sort_unstable();
@@ -230,7 +232,8 @@ impl PlacementInput {
             return Some((actual.clone(), "the destination node is down"));
         }
 
-        // A shard never adopts voters without a live majority, and only a shard that has reached its plan is repaired.
+        // A shard never adopts voters without a live majority, and only a shard that has reached its plan is
+        // repaired.
         if let Some(actual) =
             actual.filter(|actual| !self.has_live_majority(planned) && self.has_live_majority(actual))
         {
@@ -249,7 +252,8 @@ pub(crate) fn list(ids: &[NodeId]) -> String {
     ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Picks a preferred leader from each list, so that no picked node leads 2 or more shards more than another node of the same list.
+/// Picks a preferred leader from each list, so that no picked node leads 2 or more shards more than another
+/// node of the same list.
 pub(crate) fn assign_leaders(choices: &[Vec<NodeId>]) -> Vec<Option<NodeId>> {
     let (mut leaders, mut led) = (vec![None; choices.len()], BTreeMap::<NodeId, usize>::new());
     loop {

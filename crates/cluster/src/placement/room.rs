@@ -1,7 +1,8 @@
-//! Forecasts whether each node has room for a change of layout, in memory and on disk (R233). A pure function.
+//! Forecasts whether each node has room for a change of layout, in memory and on disk (R233). A pure
+//! function.
 //!
-//! It runs the placement to its end, and then the slot migrations in their order. That is the order of a real change too, because a new log
-//! gets no keys before it has reached its nodes.
+//! It runs the placement to its end, and then the slot migrations in their order. That is the order of a real
+//! change too, because a new log gets no keys before it has reached its nodes.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +51,8 @@ pub(crate) fn megabytes(bytes: u64) -> String {
 }
 
 impl Forecast {
-    /// Checks that no node grows beyond its memory or its disk, and that the logs get the replicas that the change asks for.
+    /// Checks that no node grows beyond its memory or its disk, and that the logs get the replicas that the
+    /// change asks for.
     pub(crate) fn check(&self, change: &LayoutChange) -> Result<(), String> {
         let total: u64 = change.sizes[0].iter().sum();
         let fits_in_memory = change.maxmemory == 0 || total <= change.maxmemory;
@@ -61,7 +63,8 @@ impl Forecast {
         let planned = self.final_placement(change, true);
         self.check_growth(&planned, change)?;
 
-        // The planner leaves out a replica that fits nowhere. The placement that ignores the limits shows what is missing.
+        // The planner leaves out a replica that fits nowhere. The placement that ignores the limits shows
+        // what is missing.
         let adds_replicas = change.replication_factor > self.input.replication_factor;
         let has_leaving = |voters: &[NodeId]| self.input.leaving.is_some_and(|id| voters.contains(&id));
         if adds_replicas || self.input.leaving.is_some() {
@@ -81,7 +84,8 @@ impl Forecast {
         Ok(())
     }
 
-    /// The placement when it has nothing left to do. Without `has_limits`, every data node that is up has room.
+    /// The placement when it has nothing left to do. Without `has_limits`, every data node that is up has
+    /// room.
     pub(crate) fn final_placement(&self, change: &LayoutChange, has_limits: bool) -> ReplicaPlacement {
         if !change.spreads {
             return ReplicaPlacement::default();

@@ -74,7 +74,8 @@ impl PlacementPrefs {
         let voters_in_zone = |of: &Candidate, without: &Candidate| {
             members.iter().filter(|m| m.is_voter && m.id != without.id && m.zone == of.zone).count()
         };
-        // A zone that is entirely down may come back, and replacing its voters would concentrate votes in the other zones (R51).
+        // A zone that is entirely down may come back, and replacing its voters would concentrate votes in the
+        // other zones (R51).
         let is_away =
             |zone: &str| !zone.is_empty() && members.iter().all(|m| m.zone != zone || m.down_for.is_some());
         let is_zone_away =
@@ -110,8 +111,8 @@ impl PlacementPrefs {
 pub(crate) mod tests {
     use super::*;
 
-    /// Each word describes a member, with IDs from 1: its zone or `-`, then flags for voter (v), long unreachable (s), briefly unreachable
-    /// (b) and full disk (f).
+    /// Each word describes a member, with IDs from 1: its zone or `-`, then flags for voter (v), long
+    /// unreachable (s), briefly unreachable (b) and full disk (f).
     pub(crate) fn members(words: &str) -> Vec<Candidate> {
         let member = |(id, word): (NodeId, &str)| Candidate {
             id,

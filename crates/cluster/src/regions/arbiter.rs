@@ -1,7 +1,8 @@
-//! The client of the arbiter: another Quorate cluster, which decides whether the primary region serves or the standby takes over.
+//! The client of the arbiter: another Quorate cluster, which decides whether the primary region serves or the
+//! standby takes over.
 //!
-//! For each cluster it stores a lease with a TTL, and a hash with the latest timeline, the region that has claimed it, the last lag, the
-//! last entry that both regions have stored, and the removed nodes.
+//! For each cluster it stores a lease with a TTL, and a hash with the latest timeline, the region that has
+//! claimed it, the last lag, the last entry that both regions have stored, and the removed nodes.
 
 use std::io;
 use std::time::Duration;
@@ -21,8 +22,8 @@ const REPLY_BYTES_MAX: usize = 4096;
 /// The arbiter's lease is longer than the leader assumes, because the arbiter's log time may step.
 const LEASE_MARGIN: Duration = Duration::from_millis(500);
 
-/// Arguments: timeline, region, lag, a claim that has failed, TTL, and an index that both regions have stored or 0. Returns 0, or the claim
-/// of the other region.
+/// Arguments: timeline, region, lag, a claim that has failed, TTL, and an index that both regions have stored
+/// or 0. Returns 0, or the claim of the other region.
 const RENEW: &str = "\
 local timeline, region = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by'))
 if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] and timeline ~= ARGV[4] then
@@ -41,9 +42,9 @@ const STORED: &str = "\
 local timeline, index = unpack(redis.call('HMGET', KEYS[1], 'stored-on', 'stored'))
 return (timeline or '0') .. ' ' .. (index or '0')";
 
-/// Arguments: timeline, region, the term of the takeover, the greatest lag or an empty string, node, and for a forced recovery a suffix
-/// to the region. Returns 0, or why the claim is refused. A node that has followed a later timeline is a member there, so its
-/// removal was lost.
+/// Arguments: timeline, region, the term of the takeover, the greatest lag or an empty string, node, and for
+/// a forced recovery a suffix to the region. Returns 0, or why the claim is refused. A node that has followed
+/// a later timeline is a member there, so its removal was lost.
 const CLAIM: &str = "\
 local removed = redis.call('HMGET', KEYS[1], 'removed:' .. ARGV[5])[1]
 if removed and tonumber(ARGV[1]) <= tonumber(removed:match('^on (%d+)') or ARGV[1]) then
@@ -60,9 +61,11 @@ if ARGV[4] ~= '' and tonumber(lag) > tonumber(ARGV[4]) then return 'this region 
 redis.call('HSET', KEYS[1], 'timeline', ARGV[3], 'claimed-by', claimant)
 return 0";
 
-/// Arguments: timeline, region, and optionally a node to record as removed. Returns 0, or why the region may not act as the primary.
+/// Arguments: timeline, region, and optionally a node to record as removed. Returns 0, or why the region may
+/// not act as the primary.
 ///
-/// A removal gives up the entries of that node, which a restored primary region may lack. They may be of a later timeline that the node has lost.
+/// A removal gives up the entries of that node, which a restored primary region may lack. They may be of a
+/// later timeline that the node has lost.
 const CONFIRM: &str = "\
 local timeline, region = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by'))
 if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] then
@@ -88,8 +91,8 @@ fn no_answer(why: String) -> String {
 }
 
 impl Inner {
-    /// Called before a node is removed. A standby node that never learns of its removal must not take over. A region that the
-    /// standby has deposed must not remove it, because it would then need no lease (R197).
+    /// Called before a node is removed. A standby node that never learns of its removal must not take over. A
+    /// region that the standby has deposed must not remove it, because it would then need no lease (R197).
     pub(crate) async fn record_removal(&self, view: &RaftView, id: NodeId) -> Result<(), String> {
         if !self.regions.has_arbiter() || !view.is_standby(id) {
             return Ok(());
@@ -98,7 +101,8 @@ impl Inner {
         if is_injected(Bug::RemovalIgnoresTimeline) { Ok(()) } else { granted(&reply) }
     }
 
-    /// Renews the lease, and records the lag of the standby (R159). Returns the term of the takeover that prevents it, if there is one.
+    /// Renews the lease, and records the lag of the standby (R159). Returns the term of the takeover that
+    /// prevents it, if there is one.
     pub(super) async fn renew_at_arbiter(
         &self,
         lag_ms: u64,
@@ -123,7 +127,8 @@ impl Inner {
         Some((timeline.parse().ok()?, index.parse().ok()?))
     }
 
-    /// Claims the record for the takeover with this term. From then on the other region cannot renew its lease.
+    /// Claims the record for the takeover with this term. From then on the other region cannot renew its
+    /// lease.
     pub(super) async fn claim_at_arbiter(&self, term: u64, is_automatic: bool) -> Result<(), String> {
         let lag_max = (is_automatic && !is_injected(Bug::TakeoverIgnoresLag))
             .then_some(self.regions.config.region_loss_max());
@@ -135,8 +140,8 @@ impl Inner {
         granted(&self.run_at_arbiter(CLAIM, &args).await.map_err(no_answer)?)
     }
 
-    /// Picks the term of a forced recovery, above `used`. If there is an arbiter and it answers, the recovery claims its record like a
-    /// takeover. The lost nodes of neither region then get a lease or a claim.
+    /// Picks the term of a forced recovery, above `used`. If there is an arbiter and it answers, the recovery
+    /// claims its record like a takeover. The lost nodes of neither region then get a lease or a claim.
     pub(crate) async fn claim_for_recovery(&self, used: u64) -> Result<u64, String> {
         let (consensus, began) = (self.consensus(), Instant::now());
         loop {
@@ -144,7 +149,8 @@ impl Inner {
             if !self.regions.has_arbiter() || names(&consensus.view()).len() < 2 {
                 return Ok(term);
             }
-            // A leader that serves records the timeline with its next renewal. That must not replace a recovery of other nodes.
+            // A leader that serves records the timeline with its next renewal. That must not replace a
+            // recovery of other nodes.
             if consensus.is_current().await {
                 return self
                     .run_at_arbiter(CONFIRM, &[])

@@ -1,4 +1,5 @@
-//! A standby region: members in another data centre that follow the log as learners, and that can become the voters.
+//! A standby region: members in another data centre that follow the log as learners, and that can become the
+//! voters.
 //!
 //! The primary region is the one with the voters, so the membership is the only replicated state.
 //!
@@ -29,11 +30,14 @@ use quorate_replica::{
 use crate::config::Config;
 use crate::membership::{Cluster, Inner};
 
-/// With an arbiter, the primary region serves for this long after the standby or the arbiter has last granted it a lease.
+/// With an arbiter, the primary region serves for this long after the standby or the arbiter has last granted
+/// it a lease.
 const LEASE: Duration = Duration::from_secs(10);
-/// A takeover that has not started its timeline within this time gives up, so that promises and claims can expire.
+/// A takeover that has not started its timeline within this time gives up, so that promises and claims can
+/// expire.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node that joins the standby region waits until the others there have stored the latest membership.
+/// How long a node that joins the standby region waits until the others there have stored the latest
+/// membership.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest name of a region.
 const NAME_BYTES_MAX: usize = 63;
@@ -132,7 +136,8 @@ fn standby_name(view: &RaftView) -> Option<&str> {
     view.members.iter().find(|(id, _)| view.is_standby(**id)).map(|(_, member)| &*member.region)
 }
 
-/// The nodes of a region that have the data and may vote. What a majority of them has stored survives a takeover.
+/// The nodes of a region that have the data and may vote. What a majority of them has stored survives a
+/// takeover.
 fn data_nodes(view: &RaftView, region: &str) -> Vec<NodeId> {
     let nodes =
         view.members.iter().filter(|(_, member)| member.region == region && member.role == Role::Data);
@@ -166,8 +171,9 @@ impl Inner {
 
     /// On the leader: checks that `member` may become a data node of its region (R197).
     ///
-    /// A majority of the standby's data nodes confirms writes, and a majority takes over. As in a single-server membership change of Raft,
-    /// the two overlap only if each node is added after a majority has stored the previous change.
+    /// A majority of the standby's data nodes confirms writes, and a majority takes over. As in a
+    /// single-server membership change of Raft, the two overlap only if each node is added after a majority
+    /// has stored the previous change.
     pub(crate) async fn check_standby_may_grow(&self, member: &Member) -> Result<(), String> {
         let began = Instant::now();
         loop {
@@ -185,8 +191,9 @@ impl Inner {
             }
             if began.elapsed() > MEMBERSHIP_TIMEOUT {
                 return Err(format!(
-                    "the standby region gets another data node once a majority of its data nodes has caught up: wait for the nodes \
-                     {lacking:?}, or remove those that are lost with QUORATE NODE REMOVE"
+                    "the standby region gets another data node once a majority of its data nodes has caught \
+                     up: wait for the nodes {lacking:?}, or remove those that are lost with QUORATE NODE \
+                     REMOVE"
                 ));
             }
             clock::sleep(Duration::from_millis(20)).await;
@@ -199,19 +206,31 @@ impl Inner {
         let are_all_named = view.members.values().all(|member| !member.region.is_empty());
         let listed = Vec::from_iter(names.iter().copied()).join(" and ");
         let why = match region {
-            "" if are_all_named => format!("the nodes of this cluster have a region ({listed}): start this one with --region"),
+            "" if are_all_named => {
+                format!("the nodes of this cluster have a region ({listed}): start this one with --region")
+            }
             _ if region.is_empty() || names.contains(region) => return None,
             _ if !behaviour(self.consensus().level()).supports_regions => {
-                return Some(Outcome::Failed("regions need a newer cluster version: see QUORATE UPGRADE".to_owned()));
+                return Some(Outcome::Failed(
+                    "regions need a newer cluster version: see QUORATE UPGRADE".to_owned(),
+                ));
             }
             _ if !are_all_named => {
-                return Some(Outcome::Failed("the cluster's nodes have no region yet: restart each of them with --region".to_owned()));
+                return Some(Outcome::Failed(
+                    "the cluster's nodes have no region yet: restart each of them with --region".to_owned(),
+                ));
             }
             _ if names.len() > 1 => format!("a cluster has at most two regions, and this one has {listed}"),
-            _ if self.health.is_active_active.load(Ordering::Relaxed) => format!("an active-active region cannot have a standby: start this node with --region {listed}"),
-            _ if self.consensus().log().shards().len() > 1 => format!("a standby region needs {NEEDS_ONE_LOG}"),
+            _ if self.health.is_active_active.load(Ordering::Relaxed) => format!(
+                "an active-active region cannot have a standby: start this node with --region {listed}"
+            ),
+            _ if self.consensus().log().shards().len() > 1 => {
+                format!("a standby region needs {NEEDS_ONE_LOG}")
+            }
             _ if self.regions.config.wants_several_logs() => {
-                "a standby region needs a cluster with one log: set shard-logs shared and shard-placement everywhere".to_owned()
+                "a standby region needs a cluster with one log: set shard-logs shared and shard-placement \
+                 everywhere"
+                    .to_owned()
             }
             _ => return None,
         };
@@ -220,8 +239,8 @@ impl Inner {
 }
 
 /// What regions need of a cluster that has several logs.
-pub const NEEDS_ONE_LOG: &str = "a cluster with one log, and this one has several: set shard-logs shared and shard-placement everywhere, \
-    wait until the slots have moved, and run QUORATE REBALANCE CLOSE-LOGS";
+pub const NEEDS_ONE_LOG: &str = "a cluster with one log, and this one has several: set shard-logs shared and \
+     shard-placement everywhere, wait until the slots have moved, and run QUORATE REBALANCE CLOSE-LOGS";
 
 /// Checks that a member may get this region. It can only get the one that the other members already have.
 pub(crate) fn check_region_change(view: &RaftView, known: &Member, region: &str) -> Result<(), String> {
@@ -287,7 +306,8 @@ impl Cluster {
                 && standby.stored_ms.is_none_or(|ms| u128::from(ms) > most.as_millis().max(1000)) =>
             {
                 Some(format!(
-                    "the standby region {name} lags by more than region-loss-max: a takeover would lose more writes. See QUORATE REGION"
+                    "the standby region {name} lags by more than region-loss-max: a takeover would lose more \
+                     writes. See QUORATE REGION"
                 ))
             }
             0 => None,

@@ -1,5 +1,6 @@
-//! The leader reports the lag of the standby region to all members. Each node of the primary region retains the log that the standby
-//! lacks. With an arbiter, the answers of the standby and of the arbiter renew the lease under which the leader serves (R176).
+//! The leader reports the lag of the standby region to all members. Each node of the primary region retains
+//! the log that the standby lacks. With an arbiter, the answers of the standby and of the arbiter renew the
+//! lease under which the leader serves (R176).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,7 +21,8 @@ const IDLE_TICK: Duration = Duration::from_millis(250);
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// A leader that has not heard from a majority for this long sends no reports, so that the standby can take over.
+/// A leader that has not heard from a majority for this long sends no reports, so that the standby can take
+/// over.
 const QUORUM_AGE_MS_MAX: u64 = 1000;
 /// How long the leader holds a request of QUORATE REGION WAIT, and how often it checks meanwhile.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -30,11 +32,12 @@ const STARTUP_TIME: Duration = Duration::from_secs(60);
 /// How often the data directory is checked for files with lost writes.
 const FILES_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Below this cluster version, a recovery or a power loss can drop entries that the standby has, and start no timeline.
+/// Below this cluster version, a recovery or a power loss can drop entries that the standby has, and start no
+/// timeline.
 const RECORDS_STORED_SINCE: u16 = 9;
 
-const OLDER_COPY: &str = "the arbiter knows of later entries of this cluster, so this node is a restored copy and serves no reads or writes: \
-    start the other region, or follow the runbook \"Volume restore\"";
+const OLDER_COPY: &str = "the arbiter knows of later entries of this cluster, so this node is a restored \
+     copy and serves no reads or writes: start the other region, or follow the runbook \"Volume restore\"";
 
 /// The answer to a request of the leader, with the time at which it was sent.
 enum Answer {
@@ -65,12 +68,14 @@ struct Monitor {
     /// The takeover that holds the arbiter's record, and when the leader first saw it.
     claim: Option<(u64, Instant)>,
     arbiter_error: Option<String>,
-    /// The timeline and the index of the last entry that both regions have stored, according to the arbiter. `None` until the first request has ended.
+    /// The timeline and the index of the last entry that both regions have stored, according to the arbiter.
+    /// `None` until the first request has ended.
     stored_in_both: Option<(u64, u64)>,
 }
 
 impl Monitor {
-    /// Renews the lease for a request that was sent at `sent`. The node that grants it may have a faster clock (R3).
+    /// Renews the lease for a request that was sent at `sent`. The node that grants it may have a faster
+    /// clock (R3).
     fn renew(&mut self, sent: Instant) {
         let drift = self.cluster.consensus().timing().drift;
         self.lease_until = self.lease_until.max(sent + LEASE.mul_f64(1.0 - drift));
@@ -164,7 +169,8 @@ impl Monitor {
         inner.receive_report(report);
         if inner.regions.has_arbiter() && now >= self.next_renewal {
             self.next_renewal = now + RENEW_INTERVAL;
-            // A majority of the standby that still follows this leader after the attempt has ended proves that the takeover has failed.
+            // A majority of the standby that still follows this leader after the attempt has ended proves
+            // that the takeover has failed.
             let has_failed = |(_, seen): &(u64, Instant)| {
                 self.granted_by_standby(view) > Some(*seen + 2 * ATTEMPT_TIMEOUT)
             };
@@ -175,7 +181,8 @@ impl Monitor {
         }
     }
 
-    /// A single region needs no lease, but it may be a copy from before the second one has joined (R5). Returns whether it may serve.
+    /// A single region needs no lease, but it may be a copy from before the second one has joined (R5).
+    /// Returns whether it may serve.
     fn check_single_region(&mut self, view: &RaftView) -> bool {
         // This check would stop the deposed region too, and hide the bug.
         if is_injected(Bug::RemovalIgnoresTimeline) {
@@ -310,7 +317,8 @@ impl Cluster {
         has_files
     }
 
-    /// Waits briefly until a majority of the standby region's data nodes has an entry on disk. Returns whether it has.
+    /// Waits briefly until a majority of the standby region's data nodes has an entry on disk. Returns
+    /// whether it has.
     pub async fn is_stored_by_standby(&self, index: u64) -> bool {
         matches!(self.ask_leader(RegionRequest::WaitFor(index), REPORT_TIMEOUT).await, Ok(()))
     }

@@ -1,5 +1,5 @@
-//! Planned changes of regions. A switchover is a joint-consensus change of the voters and a leadership transfer, so it loses nothing, and
-//! any later leader completes it (R156).
+//! Planned changes of regions. A switchover is a joint-consensus change of the voters and a leadership
+//! transfer, so it loses nothing, and any later leader completes it (R156).
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use quorate_replica::{Admin, NodeId, Outcome, RaftView, RegionRequest, RegionRes
 use super::{data_nodes, names, standby_name};
 use crate::membership::{Cluster, Inner};
 
-/// A switchover starts only if the standby region catches up within this time, because writes then wait for it.
+/// A switchover starts only if the standby region catches up within this time, because writes then wait for
+/// it.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -69,7 +70,8 @@ impl Cluster {
     /// # Errors
     /// A message for the operator.
     pub async fn remove_region(&self, region: &str) -> Result<String, String> {
-        // A stale log could miss members of the region, or a switchover to it. A leader without a lease has the latest log too.
+        // A stale log could miss members of the region, or a switchover to it. A leader without a lease has
+        // the latest log too.
         if !self.consensus().is_current().await && !self.consensus().view().is_leader {
             return Err("nothing was changed: this node does not reach a leader that serves".to_owned());
         }
@@ -132,7 +134,8 @@ impl Inner {
             }
             if began.elapsed() > CATCH_UP_TIMEOUT {
                 return Err(format!(
-                    "nothing was changed: only {caught_up} of the {} data nodes of {region} respond and lag by less than a second",
+                    "nothing was changed: only {caught_up} of the {} data nodes of {region} respond and lag \
+                     by less than a second",
                     nodes.len()
                 ));
             }

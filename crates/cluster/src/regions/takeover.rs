@@ -1,10 +1,14 @@
-//! A takeover: the standby region starts a new timeline from the most recent log that a majority of its data nodes has (R158).
+//! A takeover: the standby region starts a new timeline from the most recent log that a majority of its data
+//! nodes has (R158).
 //!
 //! 1. The node with that log picks the term of the timeline. With an arbiter, it claims the arbiter's record.
-//! 2. A majority promises the term. Each of these nodes durably detaches from the old timeline, and then reports its log again.
-//! 3. The node appends a membership in which its region has the voters. The others [follow](crate::timelines) and elect a leader.
+//! 2. A majority promises the term. Each of these nodes durably detaches from the old timeline, and then
+//!    reports its log again.
+//! 3. The node appends a membership in which its region has the voters. The others [follow](crate::timelines)
+//!    and elect a leader.
 //!
-//! As in Paxos, a later attempt gets promises from a majority too, so it keeps whatever an earlier one has committed.
+//! As in Paxos, a later attempt gets promises from a majority too, so it keeps whatever an earlier one has
+//! committed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,7 +33,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(750);
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the election on the new timeline may take.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// After this much silence, the primary region may be serving without an arbiter, so only an operator can take over.
+/// After this much silence, the primary region may be serving without an arbiter, so only an operator can
+/// take over.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const AUTOMATIC_SILENCE_MAX: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -39,7 +44,8 @@ const UNDER_WAY: &str = "a takeover is already under way";
 const HEARS_LEADER: &str =
     "still hears from a leader: use QUORATE REGION SWITCH while the primary region works";
 
-/// The data nodes of `region` that are in the survey, with their reports. The logs of other nodes may list more of them than the local one.
+/// The data nodes of `region` that are in the survey, with their reports. The logs of other nodes may list
+/// more of them than the local one.
 fn reachable_data_nodes<'a>(survey: &'a Survey, region: &str) -> Vec<(NodeId, &'a NodeReport)> {
     let others = survey.reports().filter(|_| !is_injected(Bug::TakeoverTrustsLocalMembers));
     // Each node speaks only for itself, so that an outdated log does not bring back a removed node.
@@ -88,7 +94,8 @@ impl Inner {
         Ok(self.timeline_status().await)
     }
 
-    /// Sends a request to the data nodes of this node's region. Fails unless a majority answers with its status.
+    /// Sends a request to the data nodes of this node's region. Fails unless a majority answers with its
+    /// status.
     async fn ask_region(
         &self,
         survey: &Survey,
@@ -105,7 +112,8 @@ impl Inner {
             _ => None,
         };
         let answers: Vec<_> = join_all(nodes.iter().copied().map(ask)).await.into_iter().flatten().collect();
-        // A node that may have lost entries does not prove that no other node has them. If all nodes answer, the longest log wins.
+        // A node that may have lost entries does not prove that no other node has them. If all nodes answer,
+        // the longest log wins.
         let counts = |id: &NodeId| {
             answers.len() == nodes.len() || report_of(*id).is_some_and(|it| !it.may_lack_entries)
         };
@@ -116,7 +124,8 @@ impl Inner {
         if !has_majority(&nodes) || !voters.is_empty() && !has_majority(&voters) {
             let detail = if counted.len() < answers.len() { " with a complete log" } else { "" };
             return Err(format!(
-                "only {} of the {} data nodes of {region} take part{detail}, and a majority is needed. Start the others, or see QUORATE RECOVER",
+                "only {} of the {} data nodes of {region} take part{detail}, and a majority is needed. Start \
+                 the others, or see QUORATE RECOVER",
                 counted.len(),
                 nodes.len()
             ));
@@ -133,7 +142,8 @@ impl Inner {
             .region
     }
 
-    /// Surveys this node's region. The other one is probably silent, and waiting for it would delay the takeover.
+    /// Surveys this node's region. The other one is probably silent, and waiting for it would delay the
+    /// takeover.
     async fn survey_own_region(&self) -> Survey {
         let region = self.own_region();
         self.survey(REQUEST_TIMEOUT, |member| member.region != region).await
@@ -144,7 +154,8 @@ impl Inner {
         let _one = self.regions.takeover_lock.try_lock().map_err(|_| UNDER_WAY)?;
         let (began, me) = (Instant::now(), self.consensus().identity().node_id());
         let survey = self.survey_own_region().await;
-        // All nodes notice the silence together. A second takeover would end the election of the first, and restart its voters.
+        // All nodes notice the silence together. A second takeover would end the election of the first, and
+        // restart its voters.
         let is_recent = self.regions.heard().promised_at.elapsed() < ATTEMPT_TIMEOUT;
         if is_automatic && is_recent && !self.consensus().identity().timeline().is_detached() {
             return Err(UNDER_WAY.to_owned());
@@ -187,7 +198,8 @@ impl Inner {
         timeline.is_detached() || !timeline.is_final()
     }
 
-    /// Whether the other region has voters, or this node's last takeover is unfinished. A rewound log still lists the former voters.
+    /// Whether the other region has voters, or this node's last takeover is unfinished. A rewound log still
+    /// lists the former voters.
     fn may_take_over(&self, view: &RaftView) -> bool {
         let region_of = |id| view.members.get(&id).map(|member| &member.region);
         let has_other_voters =
@@ -200,7 +212,8 @@ impl Inner {
     async fn attempt_takeover(&self, survey: &Survey, is_automatic: bool) -> Result<(), String> {
         survey.check_member()?;
         let nodes = reachable_data_nodes(survey, &self.own_region());
-        // These nodes are asked again, because their reports have aged while the survey waited for the other region.
+        // These nodes are asked again, because their reports have aged while the survey waited for the other
+        // region.
         let is_asked_again =
             |report: &NodeReport| nodes.iter().any(|(_, it)| it.incarnation == report.incarnation);
         check_no_leader(survey.reports().filter(|report| !is_asked_again(report)))?;
@@ -247,7 +260,8 @@ impl Cluster {
         let own = view.members.get(&self.node_id()).map_or("", |member| &member.region);
         if own == region {
             return Err(format!(
-                "this node is in {region}: send the command to the other region, and name the region that is lost"
+                "this node is in {region}: send the command to the other region, and name the region that is \
+                 lost"
             ));
         }
         let (inner, before) = (&self.inner, self.consensus().identity().timeline().term);
@@ -278,7 +292,8 @@ impl Cluster {
         Ok(format!("{own} is the primary region"))
     }
 
-    /// Makes sure that this serving region stays the primary. The `other` one may have taken over without its knowledge (R197).
+    /// Makes sure that this serving region stays the primary. The `other` one may have taken over without its
+    /// knowledge (R197).
     async fn confirm_primary(&self, survey: &Survey, other: &str) -> Result<(), String> {
         survey.check_member()?;
         self.until_applied().await?;
@@ -299,8 +314,8 @@ impl Cluster {
         self.until_fork_completes().await
     }
 
-    /// Waits until this node has applied the committed entries. A node that is loading knows neither the cluster version nor all former
-    /// members.
+    /// Waits until this node has applied the committed entries. A node that is loading knows neither the
+    /// cluster version nor all former members.
     async fn until_applied(&self) -> Result<(), String> {
         let (committed, began) = (self.consensus().view().committed, Instant::now());
         while self.consensus().own_probe().applied < committed {
@@ -315,7 +330,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether a node that is no longer a member may have taken over. No survey reaches it, so only a new timeline outlasts its return.
+    /// Whether a node that is no longer a member may have taken over. No survey reaches it, so only a new
+    /// timeline outlasts its return.
     fn must_outlast_former_members(&self, survey: &Survey, view: &RaftView) -> bool {
         if self.consensus().level() < ALL_NODES_FORK_SINCE || is_injected(Bug::TakeoverForgetsFormerMembers) {
             return false;
@@ -335,8 +351,8 @@ impl Cluster {
             && self.inner.may_take_over(&view)
             && self.inner.regions.has_promise_expired()
             && !self.can_serve_reads();
-        let warning = "it has promised a takeover that is not finished: run QUORATE REGION TAKEOVER again. If the cluster serves \
-                       without this node, replace the node instead";
+        let warning = "it has promised a takeover that is not finished: run QUORATE REGION TAKEOVER again. \
+                       If the cluster serves without this node, replace the node instead";
         self.set_process_warning("takeover", (has_expired || is_stalled).then(|| warning.to_owned()));
         if !has_expired {
             return Ok(());
@@ -358,7 +374,8 @@ impl Cluster {
         })
     }
 
-    /// With an arbiter: takes over once the leader has been silent for a whole lease. Runs as long as the node.
+    /// With an arbiter: takes over once the leader has been silent for a whole lease. Runs as long as the
+    /// node.
     pub(super) async fn take_over_when_silent(self) {
         let (inner, mut reported) = (&self.inner, None);
         loop {

@@ -1,7 +1,8 @@
 //! Chooses the advertised replica of each shard that shares a log (R138).
 //!
-//! Any node serves any key. CLUSTER SLOTS and MOVED name one replica for each shard, so that cluster clients spread their connections
-//! over the nodes. The leader chooses, and writes its choice to the log, so that all nodes agree.
+//! Any node serves any key. CLUSTER SLOTS and MOVED name one replica for each shard, so that cluster clients
+//! spread their connections over the nodes. The leader chooses, and writes its choice to the log, so that all
+//! nodes agree.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use quorate_replica::{NodeId, RaftView};
 
 use crate::membership::Cluster;
 
-/// The prefix of the replicated settings by which nodes say that they are stopping. A node removes its own when it is ready again.
+/// The prefix of the replicated settings by which nodes say that they are stopping. A node removes its own
+/// when it is ready again.
 pub const STOPPING_PREFIX: &str = "member.stopping.";
 
 /// A node gets its shards back after it has responded for this long, in case it is flapping.
@@ -23,8 +25,9 @@ const PROBATION: Duration = Duration::from_secs(1);
 pub struct Advertiser(BTreeMap<NodeId, (Instant, u64)>);
 
 impl Advertiser {
-    /// The advertised replicas of the `count` shards in the log that `view` describes, given the `current` ones. A node is replaced if it is drained, is stopping, is
-    /// outside `leader-zone`, or has not answered a heartbeat for `silence`.
+    /// The advertised replicas of the `count` shards in the log that `view` describes, given the `current`
+    /// ones. A node is replaced if it is drained, is stopping, is outside `leader-zone`, or has not answered
+    /// a heartbeat for `silence`.
     pub fn choose(
         &mut self,
         cluster: &Cluster,

@@ -1,7 +1,8 @@
 //! What a node does when log 0 closes the other logs.
 //!
-//! A serving node continues with log 0 alone. The replicas of the closed logs stop, but keep their places in [`Shards::opened`], because
-//! connections and transactions refer to logs by number. New logs can take these numbers only after a restart.
+//! A serving node continues with log 0 alone. The replicas of the closed logs stop, but keep their places in
+//! [`Shards::opened`], because connections and transactions refer to logs by number. New logs can take these
+//! numbers only after a restart.
 
 use std::io;
 
@@ -12,7 +13,8 @@ use quorate_replica::{Consensus, Replica};
 use super::local::Shards;
 use crate::membership::Cluster;
 
-/// The closed logs keep running for this many times `write-timeout`, so that each command in flight there gets its reply.
+/// The closed logs keep running for this many times `write-timeout`, so that each command in flight there
+/// gets its reply.
 const GRACE_TIMEOUTS: u32 = 3;
 
 /// The error with which a node stops in order to start again without its closed logs.
@@ -36,7 +38,8 @@ impl Shards {
         self.opened().get(1).is_some_and(|log| log.consensus().shard().generation() < self.generation.get())
     }
 
-    /// Follows a close that log 0 has applied. Returns the task that stops and deletes the closed logs, if they are running.
+    /// Follows a close that log 0 has applied. Returns the task that stops and deletes the closed logs, if
+    /// they are running.
     ///
     /// # Errors
     /// [`HasClosedLogs`] if the node cannot continue beside its replicas of those logs.
@@ -70,7 +73,8 @@ impl Shards {
     }
 }
 
-/// Whether a replica has applied the migration that took its last keys. That of a witness has no keys to begin with.
+/// Whether a replica has applied the migration that took its last keys. That of a witness has no keys to
+/// begin with.
 fn is_emptied(log: &Replica) -> bool {
     let has_no_slots = |k: &Keyspace| k.slot_map().is_none_or(|slot_map| !slot_map.uses(k.shard()));
     log.consensus().identity().is_witness() || (!log.is_non_hosting() && log.with_keyspace(has_no_slots))

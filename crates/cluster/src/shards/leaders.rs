@@ -1,5 +1,5 @@
-//! Leader placement. Each shard is led by its preferred leader while that node is healthy. A node gives up leadership when it is stopping,
-//! drained, low on disk space or about to lose its vote.
+//! Leader placement. Each shard is led by its preferred leader while that node is healthy. A node gives up
+//! leadership when it is stopping, drained, low on disk space or about to lose its vote.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ const PROBATION: Duration = Duration::from_secs(1);
 const PROBATION_AFTER_FAILURE: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// Transfers a shard that this node leads, if another node should lead it. `due` is the earliest time for a transfer to the preferred
-    /// leader.
+    /// Transfers a shard that this node leads, if another node should lead it. `due` is the earliest time for
+    /// a transfer to the preferred leader.
     pub(crate) async fn place_leader(&self, shard: &Consensus, due: &mut Instant) {
         let (first, view, me) = (self.inner.target_view(shard), shard.view(), self.node_id());
         if !view.is_leader || view.joint {

@@ -25,8 +25,8 @@ use crate::membership::Cluster;
 /// How often to check whether the shards of the newest slot map are open.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// After an ACL change, authentication waits up to this long for all shards to apply it. The limit lets operators log in to a node that is
-/// partitioned meanwhile.
+/// After an ACL change, authentication waits up to this long for all shards to apply it. The limit lets
+/// operators log in to a node that is partitioned meanwhile.
 const ACL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What this node has seen of a slot migration.
@@ -42,14 +42,17 @@ struct MigrationProgress {
 
 /// A node's replicas of all shards, and the slot map that routes keys to them.
 pub struct Shards {
-    /// Element `n` lists the first `n + 1` replicas, so that borrowed slices stay valid when a shard is added.
+    /// Element `n` lists the first `n + 1` replicas, so that borrowed slices stay valid when a shard is
+    /// added.
     lists: [OnceCell<Vec<Replica>>; SHARDS_MAX],
     open: Cell<usize>,
-    /// The generation of logs that shard 0 has reached. While it replays its log, that may be older than the stored one.
+    /// The generation of logs that shard 0 has reached. While it replays its log, that may be older than the
+    /// stored one.
     pub(super) generation: Cell<u32>,
     /// The newest slot map that any local shard knows.
     newest: RefCell<Arc<SlotMap>>,
-    /// The slot map used for routing, all of whose shards are open. A shard reroutes commands for keys that it does not own.
+    /// The slot map used for routing, all of whose shards are open. A shard reroutes commands for keys that
+    /// it does not own.
     slot_map: RefCell<Arc<SlotMap>>,
     pub(super) is_sharded: Cell<bool>,
     /// Notified when the replicated settings of a shard change.
@@ -127,8 +130,8 @@ impl Shards {
         self.users_changed.set(Some(Instant::now()));
     }
 
-    /// Whether only some shards have applied an ACL change. Shard 0 decides authentication, and the result must be consistent with what the
-    /// client reads from any shard (R24).
+    /// Whether only some shards have applied an ACL change. Shard 0 decides authentication, and the result
+    /// must be consistent with what the client reads from any shard (R24).
     pub fn users_are_changing(&self) -> bool {
         let users = |shard: &Replica| shard.with_keyspace(|k| k.users().clone());
         let differ = || self.all().windows(2).any(|pair| users(&pair[0]) != users(&pair[1]));
@@ -178,7 +181,8 @@ impl Shards {
         if self.has_closed_replicas() { &opened[..1] } else { opened }
     }
 
-    /// Like [`Self::running`], including closed shards. It never gets shorter, so a shard number stays valid across an `await`.
+    /// Like [`Self::running`], including closed shards. It never gets shorter, so a shard number stays valid
+    /// across an `await`.
     pub fn opened(&self) -> &[Replica] {
         self.lists[self.open.get().saturating_sub(1)].get().map_or(&[], Vec::as_slice)
     }
@@ -219,8 +223,8 @@ impl Shards {
         &self.opened()[self.of(key)]
     }
 
-    /// At the start of the node: waits until all announced shards are open, and those in the slot map have applied everything committed
-    /// before the call.
+    /// At the start of the node: waits until all announced shards are open, and those in the slot map have
+    /// applied everything committed before the call.
     pub async fn catch_up(&self) {
         let first = &self.opened()[0];
         first.catch_up().await;
@@ -245,8 +249,8 @@ impl Shards {
         self.opened()[0].with_keyspace(|k| k.metadata().get(&name).cloned())
     }
 
-    /// Opens each shard that shard 0 announces, and closes those that it closes, for as long as the node runs. Returns when an open
-    /// shard stops, with its result, or with [`HasClosedLogs`].
+    /// Opens each shard that shard 0 announces, and closes those that it closes, for as long as the node
+    /// runs. Returns when an open shard stops, with its result, or with [`HasClosedLogs`].
     pub async fn keep_open(&self, cluster: &Cluster, options: impl Fn(usize) -> Options) -> io::Result<()> {
         let (ended, mut why) = mpsc::unbounded_channel();
         loop {
@@ -347,8 +351,8 @@ impl Shards {
         self.all().iter().zip(self.slot_map().slots()).enumerate().map(see).collect()
     }
 
-    /// If the shared log exceeds `most` bytes, makes the shard that pins its oldest segment compact its log. Otherwise a rarely written
-    /// shard would retain the log of all the others (R48).
+    /// If the shared log exceeds `most` bytes, makes the shard that pins its oldest segment compact its log.
+    /// Otherwise a rarely written shard would retain the log of all the others (R48).
     pub fn limit_log_size(&self, most: u64) {
         // Large shards retain that much log anyway, and their snapshots would cost more than they free.
         let most = most.max(2 * self.sum(Replica::snapshot_bytes));
@@ -370,8 +374,8 @@ impl Shards {
         }
     }
 
-    /// Records how many slots are left to migrate until there are `shards` shards. Returns how many this node has seen migrate, and the
-    /// estimated seconds remaining.
+    /// Records how many slots are left to migrate until there are `shards` shards. Returns how many this node
+    /// has seen migrate, and the estimated seconds remaining.
     pub fn progress(&self, shards: usize, left: usize) -> (usize, Option<usize>) {
         // One migration can end and the next one begin between two checks.
         let is_same_plan = |seen: &MigrationProgress| seen.shards == shards && left <= seen.last && left > 0;
@@ -391,7 +395,8 @@ impl Shards {
         let count = self.slot_map().pins().len();
         (count > 0).then(|| {
             format!(
-                "{count} values are larger than move-value-max and have not moved from shard {shards}: QUORATE SLOTS lists them"
+                "{count} values are larger than move-value-max and have not moved from shard {shards}: \
+                 QUORATE SLOTS lists them"
             )
         })
     }
@@ -402,7 +407,8 @@ impl Shards {
             .replace(self.all().iter().map(|shard| shard.with_keyspace(Keyspace::evictable)).collect());
     }
 
-    /// Recounts evictable keys frequently while memory is over the limit, because writes are admitted as long as any seem to remain.
+    /// Recounts evictable keys frequently while memory is over the limit, because writes are admitted as long
+    /// as any seem to remain.
     pub async fn count_while_full(&self) {
         loop {
             self.is_full.notified().await;

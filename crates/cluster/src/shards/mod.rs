@@ -1,8 +1,9 @@
-//! The shards other than shard 0. Each is its own Raft group. Its members and voters follow those of shard 0, unless the [replica
-//! placement](crate::placement::replicas::ReplicaPlacement) says otherwise.
+//! The shards other than shard 0. Each is its own Raft group. Its members and voters follow those of shard 0,
+//! unless the [replica placement](crate::placement::replicas::ReplicaPlacement) says otherwise.
 //!
-//! The membership of shard 0 is thus the durable plan, and survives a change of leader. Until all shards have followed a change, the leader
-//! of shard 0 starts no other change, removes no member and does not report success (R19).
+//! The membership of shard 0 is thus the durable plan, and survives a change of leader. Until all shards have
+//! followed a change, the leader of shard 0 starts no other change, removes no member and does not report
+//! success (R19).
 //!
 //! - [`local`]: this node's replicas, and key routing.
 //! - `closing`: what a node does when log 0 closes the other logs.
@@ -42,8 +43,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(240);
 /// How long the leader of shard 0 waits for the other shards to follow a change.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(8);
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// The most shards of a node that change membership or leader at once. Each change reopens connections, and heartbeats must still get
-/// through.
+/// The most shards of a node that change membership or leader at once. Each change reopens connections, and
+/// heartbeats must still get through.
 const CHANGES_MAX: usize = 8;
 /// The longest that one change holds its permit, in case its shard loses the quorum meanwhile.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -101,8 +102,9 @@ impl Inner {
         join_all(self.following().into_iter().map(has)).await.into_iter().all(|has| has)
     }
 
-    /// The subset of `voters` that can become voters of a shard now. With replica placement, a node that is down cannot confirm that it has
-    /// a replica. Shard 0 must not wait for that, or the node could be neither replaced nor removed.
+    /// The subset of `voters` that can become voters of a shard now. With replica placement, a node that is
+    /// down cannot confirm that it has a replica. Shard 0 must not wait for that, or the node could be
+    /// neither replaced nor removed.
     fn attainable_voters(&self, shard: &Consensus, mut voters: Vec<NodeId>) -> Vec<NodeId> {
         let prefs = self.prefs();
         if prefs.placement.is_some() && prefs.voters_of(shard).is_none() {
@@ -113,8 +115,8 @@ impl Inner {
         voters
     }
 
-    /// Waits, on the leader of shard 0, until all other shards have its voters and are led by one of them. The error names a shard that
-    /// lags.
+    /// Waits, on the leader of shard 0, until all other shards have its voters and are led by one of them.
+    /// The error names a shard that lags.
     pub(crate) async fn until_shards_follow(&self) -> Result<(), String> {
         let end = Instant::now() + FOLLOW_TIMEOUT;
         while let Some(shard) = self.straggler().await.filter(|_| !is_injected(Bug::VotersOutrunShards)) {
@@ -123,7 +125,8 @@ impl Inner {
             }
             if Instant::now() > end {
                 return Err(format!(
-                    "shard {shard} has no leader, or not yet the voters of the cluster. Keep all nodes running, and try again"
+                    "shard {shard} has no leader, or not yet the voters of the cluster. Keep all nodes \
+                     running, and try again"
                 ));
             }
             clock::sleep(FOLLOW_POLL_INTERVAL).await;
@@ -131,8 +134,8 @@ impl Inner {
         Ok(())
     }
 
-    /// The number of a shard that has not followed yet. A shard that is being bootstrapped counts, because its initial members may be
-    /// outdated.
+    /// The number of a shard that has not followed yet. A shard that is being bootstrapped counts, because
+    /// its initial members may be outdated.
     async fn straggler(&self) -> Option<usize> {
         let (first, open) = (self.consensus(), self.shards.open());
         let last_proposed = *self.shards.last_proposed.lock().expect("not poisoned");
@@ -164,7 +167,8 @@ impl Cluster {
         std::iter::once(self.consensus().clone()).chain(self.shards().open()).collect()
     }
 
-    /// Sets the number of existing shards, including shard 0 and those not yet open here. Called when the replicated settings change.
+    /// Sets the number of existing shards, including shard 0 and those not yet open here. Called when the
+    /// replicated settings change.
     pub fn set_shard_count(&self, count: usize) {
         self.shards().created.store(count.saturating_sub(1), Ordering::Relaxed);
     }
@@ -177,8 +181,8 @@ impl Cluster {
         self.consensus().founders()
     }
 
-    /// Opens this node's next shard. `founders` is the stored result of [`Self::initial_members`], identical on all nodes and at every start. It
-    /// is used only while the log has no entries for the shard.
+    /// Opens this node's next shard. `founders` is the stored result of [`Self::initial_members`], identical
+    /// on all nodes and at every start. It is used only while the log has no entries for the shard.
     pub fn open_shard<'a>(
         &'a self,
         number: u32,
@@ -201,7 +205,8 @@ impl Cluster {
     }
 }
 
-/// Maintains a shard's membership, leader placement and cluster version while this node leads it. Runs until the shard is closed.
+/// Maintains a shard's membership, leader placement and cluster version while this node leads it. Runs until
+/// the shard is closed.
 async fn maintain_shard(cluster: Cluster, shard: Consensus) {
     let first = cluster.consensus();
     let (mut reported, mut due) = (String::new(), Instant::now());
@@ -233,7 +238,8 @@ async fn reconcile(
     shard: &Consensus,
     verified: &mut VerifiedNodes,
 ) -> Option<Result<(), String>> {
-    // The shard accepts no writes until a leader without a vote has a successor. A step could delay that for a long time.
+    // The shard accepts no writes until a leader without a vote has a successor. A step could delay that for
+    // a long time.
     if !shard.view().voters.contains(&cluster.node_id()) {
         return None;
     }
@@ -293,7 +299,8 @@ async fn change_membership(cluster: &Cluster, shard: &Consensus) -> Option<Resul
         return Some(shard.set_voters(voters).await);
     }
     let gone = view.members.keys().find(|id| !wanted.members.contains_key(id))?;
-    // Replies are recorded for it only since it lost its vote, so it must have applied all earlier entries itself.
+    // Replies are recorded for it only since it lost its vote, so it must have applied all earlier entries
+    // itself.
     if cluster.has_replica(shard, *gone).await == Some(false) {
         return None;
     }

@@ -1,5 +1,5 @@
-//! Finds the logs that have lost their majority, and continues each from its most recent surviving copy (R145). A log without a
-//! copy first gets an empty one (R200).
+//! Finds the logs that have lost their majority, and continues each from its most recent surviving copy
+//! (R145). A log without a copy first gets an empty one (R200).
 
 use futures_util::future::join_all;
 use quorate_env::clock;
@@ -20,7 +20,8 @@ pub struct LostLog {
     pub copies: Vec<SurvivingCopy>,
     /// What all reachable nodes know of it.
     survivors: Vec<SurvivingCopy>,
-    /// The witness with the most recent log, if that does not reach back to the data node that would have to continue from it.
+    /// The witness with the most recent log, if that does not reach back to the data node that would have to
+    /// continue from it.
     witness_ahead: Option<NodeId>,
 }
 
@@ -31,7 +32,8 @@ impl LostLog {
         self.copies.iter().any(|copy| copy.has_data)
     }
 
-    /// The highest index that a reachable node has heard of. The missing voters may have committed later entries.
+    /// The highest index that a reachable node has heard of. The missing voters may have committed later
+    /// entries.
     #[must_use]
     pub fn seen(&self) -> u64 {
         self.survivors.iter().map(|copy| copy.seen).max().unwrap_or(0)
@@ -44,9 +46,10 @@ impl LostLog {
             return Ok(());
         };
         Err(format!(
-            "witness {witness} has the most recent entries of log {}, but they do not reach back to a surviving data node. Start a node \
-             that has the current data. If none is left, restore a backup, or stop the witness and name it as lost too: the log then \
-             continues from node {}, and loses at least {} entries",
+            "witness {witness} has the most recent entries of log {}, but they do not reach back to a \
+             surviving data node. Start a node that has the current data. If none is left, restore a backup, \
+             or stop the witness and name it as lost too: the log then continues from node {}, and loses at \
+             least {} entries",
             self.log,
             data.node,
             self.seen() - data.last.1
@@ -92,7 +95,8 @@ impl Cluster {
         copies.retain(|copy| {
             copy.voters.iter().any(|set| !set.is_empty()) && (copy.has_data || view.is_witness(copy.node))
         });
-        // Only a leader makes a node drop its copy. Then a node that has just the founders has joined later, and has no copy.
+        // Only a leader makes a node drop its copy. Then a node that has just the founders has joined later,
+        // and has no copy.
         if survivors.iter().any(|copy| !copy.has_data && !view.is_witness(copy.node)) {
             copies.retain(|copy| copy.last.1 > 0);
         }
@@ -130,8 +134,9 @@ impl Cluster {
             && let Some(node) = self.consensus().identity().stopped_member_ids().first()
         {
             return Err(format!(
-                "no running node has a copy of log {log}, but the stopped node {node} may have one. Stop all nodes, and name their data \
-                 directories in `quorate recover`: see the runbook \"Volume restore\""
+                "no running node has a copy of log {log}, but the stopped node {node} may have one. Stop all \
+                 nodes, and name their data directories in `quorate recover`: see the runbook \"Volume \
+                 restore\""
             ));
         }
         for LostLog { log, copies, survivors, .. } in logs {
@@ -154,8 +159,9 @@ impl Cluster {
         Ok(())
     }
 
-    /// Continues every lost log without the `lost` nodes, and returns those logs. It follows [`Self::begin_recovery`].
-    /// A log without [data](LostLog::has_data) continues only in a second call, after [`Self::give_up_log`].
+    /// Continues every lost log without the `lost` nodes, and returns those logs. It follows
+    /// [`Self::begin_recovery`]. A log without [data](LostLog::has_data) continues only in a second call,
+    /// after [`Self::give_up_log`].
     ///
     /// # Errors
     /// A message for the operator.

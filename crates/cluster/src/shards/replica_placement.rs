@@ -1,5 +1,5 @@
-//! Executes replica placement. The leader of shard 0 plans the [`ReplicaPlacement`]. Each shard's leader copies the shard to the nodes that should
-//! host it, and tells the others to drop their replicas.
+//! Executes replica placement. The leader of shard 0 plans the [`ReplicaPlacement`]. Each shard's leader
+//! copies the shard to the nodes that should host it, and tells the others to drop their replicas.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,7 +27,8 @@ pub(crate) struct VerifiedNodes {
     since: Option<Instant>,
 }
 
-/// A removal in progress. However it ends, placement then treats the node like any other, and gives shards their missing replicas back.
+/// A removal in progress. However it ends, placement then treats the node like any other, and gives shards
+/// their missing replicas back.
 pub(crate) struct Leaving<'a>(&'a Inner);
 
 impl Drop for Leaving<'_> {
@@ -95,8 +96,8 @@ impl Inner {
         }
     }
 
-    /// Waits, on the leader of shard 0, until a member that is being removed has no vote in any placed shard. Placement avoids the member
-    /// until the result is dropped.
+    /// Waits, on the leader of shard 0, until a member that is being removed has no vote in any placed shard.
+    /// Placement avoids the member until the result is dropped.
     pub(crate) async fn until_unplaced(&self, id: NodeId) -> Result<Leaving<'_>, String> {
         let began = Instant::now();
         *self.leaving.lock().expect("not poisoned") = Some(id);
@@ -119,7 +120,8 @@ impl Inner {
                 Some(_) if !self.consensus().view().is_leader => return Err(NOT_LEADING.to_owned()),
                 Some(shard) if began.elapsed() > REMOVAL_TIMEOUT => {
                     return Err(format!(
-                        "shard {shard} has no leader, or still needs it. Keep all nodes running, and try again"
+                        "shard {shard} has no leader, or still needs it. Keep all nodes running, and try \
+                         again"
                     ));
                 }
                 Some(_) => clock::sleep(POLL_INTERVAL).await,
@@ -134,8 +136,8 @@ impl Cluster {
         *self.inner.sizes.lock().expect("not poisoned") = sizes;
     }
 
-    /// [`Liveness::failures_to_spare`] of the shard that has the fewest. A recovering voter does not count itself: it acknowledges entries,
-    /// but could not elect the next leader.
+    /// [`Liveness::failures_to_spare`] of the shard that has the fewest. A recovering voter does not count
+    /// itself: it acknowledges entries, but could not elect the next leader.
     #[must_use]
     pub fn failures_to_spare(&self, liveness: &Liveness) -> Option<usize> {
         let spare = |view: &RaftView| liveness.with_voters(&view.voters).failures_to_spare();
@@ -147,8 +149,8 @@ impl Cluster {
         of_placed.chain(of_recovering).fold(liveness.failures_to_spare(), Option::min)
     }
 
-    /// The next value of [`PLACEMENT_SETTING`](crate::placement::replicas::PLACEMENT_SETTING) for the leader of shard 0 to write, and a
-    /// description of the change.
+    /// The next value of [`PLACEMENT_SETTING`](crate::placement::replicas::PLACEMENT_SETTING) for the leader
+    /// of shard 0 to write, and a description of the change.
     #[must_use]
     pub fn next_placement(&self, spread: bool) -> Option<(String, String)> {
         let prefs = self.inner.prefs();
@@ -161,7 +163,8 @@ impl Cluster {
         Some((next.setting(self.consensus().identity().cluster()), why))
     }
 
-    /// Why a drained member cannot stop yet: it has a replica that another node could take over, or that a quorum needs.
+    /// Why a drained member cannot stop yet: it has a replica that another node could take over, or that a
+    /// quorum needs.
     #[must_use]
     pub fn drain_blocker(&self, id: NodeId) -> Option<String> {
         let (prefs, input, liveness) = (self.inner.prefs(), self.inner.placement_input(), self.liveness());
@@ -202,7 +205,8 @@ impl Cluster {
         Some(format!("shards {} lack a copy. In shard {number}, {}", list(&numbers), worst.warning()?))
     }
 
-    /// Takes one step toward every member of a shard having its data, and no other node. Returns `None` if the membership may now change.
+    /// Takes one step toward every member of a shard having its data, and no other node. Returns `None` if
+    /// the membership may now change.
     pub(crate) async fn reconcile_replicas(
         &self,
         shard: &Consensus,
@@ -224,8 +228,8 @@ impl Cluster {
         let ask = |id| async move { Some((id, shard.copy_status_of(id).await?)) };
         let mut answers: Vec<_> =
             join_all(open.map(|status| ask(status.id))).await.into_iter().flatten().collect();
-        // Handle nodes that must drop their replica first. They no longer get the log and are not yet non-hosting nodes, so their clients
-        // are waiting.
+        // Handle nodes that must drop their replica first. They no longer get the log and are not yet
+        // non-hosting nodes, so their clients are waiting.
         answers.sort_by_key(|(id, _)| wanted.members.contains_key(id));
         for (id, has) in answers {
             let (is_member, is_wanted) = (view.members.contains_key(&id), wanted.members.contains_key(&id));
@@ -271,7 +275,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether a member has its own replica of a shard and has applied the last membership change. `None` if it does not respond.
+    /// Whether a member has its own replica of a shard and has applied the last membership change. `None` if
+    /// it does not respond.
     pub(crate) async fn has_replica(&self, shard: &Consensus, id: NodeId) -> Option<bool> {
         if self.inner.prefs().placement.is_none() || id == self.node_id() || shard.view().is_witness(id) {
             return Some(true);

@@ -1,4 +1,5 @@
-//! Checks with this node's view of the cluster whether the nodes have room: before a change of layout, and during a slot migration (R233).
+//! Checks with this node's view of the cluster whether the nodes have room: before a change of layout, and
+//! during a slot migration (R233).
 
 use quorate_replica::{Consensus, NodeId, Role};
 
@@ -50,7 +51,8 @@ impl Cluster {
         self.inner.forecast().check(change)
     }
 
-    /// Checks that a member can be drained: each of its replicas can move to a node with room, or its log has a majority without it.
+    /// Checks that a member can be drained: each of its replicas can move to a node with room, or its log has
+    /// a majority without it.
     ///
     /// # Errors
     /// A message for the operator.
@@ -66,7 +68,8 @@ impl Cluster {
             if voters.contains(&id) && voters.iter().filter(stays).count() * 2 <= voters.len() {
                 let bytes = layout.sizes[0].get(log).copied().unwrap_or(0);
                 return Err(format!(
-                    "shard {log} needs the copy on node {id}: no other node that answers has room for its {}, on disk and under maxmemory",
+                    "shard {log} needs the copy on node {id}: no other node that answers has room for its \
+                     {}, on disk and under maxmemory",
                     megabytes(bytes)
                 ));
             }
@@ -80,7 +83,8 @@ impl Cluster {
         self.inner.prefs().placement.as_ref().is_some_and(|placement| !placement.0.is_empty())
     }
 
-    /// Whether a log other than log 0 is on the nodes where replica placement wants it, and no other log has yet to leave them.
+    /// Whether a log other than log 0 is on the nodes where replica placement wants it, and no other log has
+    /// yet to leave them.
     #[must_use]
     pub fn has_reached_its_nodes(&self, log: usize) -> bool {
         let (prefs, input) = (self.inner.prefs(), self.inner.placement_input());

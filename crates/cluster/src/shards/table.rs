@@ -1,4 +1,5 @@
-//! A node's view of the [shard table](ShardTable): the shards that share a log, their advertised replicas and their figures.
+//! A node's view of the [shard table](ShardTable): the shards that share a log, their advertised replicas and
+//! their figures.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,7 +23,8 @@ pub(super) struct TableCache(RefCell<Cached>);
 #[derive(Default)]
 struct Cached {
     text: Option<Vec<u8>>,
-    /// The same allocation for as long as the slots and rules are unchanged, because a new one starts a recount.
+    /// The same allocation for as long as the slots and rules are unchanged, because a new one starts a
+    /// recount.
     slot_map: Option<Arc<SlotMap>>,
     advertised: Vec<NodeId>,
 }
@@ -68,7 +70,8 @@ impl Shards {
         }
     }
 
-    /// The node that cluster clients are sent to for a shard of the table (R138). `None` means the leader of the shard's log.
+    /// The node that cluster clients are sent to for a shard of the table (R138). `None` means the leader of
+    /// the shard's log.
     pub fn advertised(&self, shard: usize) -> Option<NodeId> {
         let cached = self.table.0.borrow();
         cached.slot_map.as_ref().and(cached.advertised.get(shard).copied())
@@ -80,8 +83,8 @@ impl Shards {
         cached.slot_map.is_some() && cached.advertised.contains(&id)
     }
 
-    /// The number of keys in each shard of the table, over the logs that this node hosts. While they are being recounted, it continues
-    /// the recount and returns `None`.
+    /// The number of keys in each shard of the table, over the logs that this node hosts. While they are
+    /// being recounted, it continues the recount and returns `None`.
     pub fn keys_by_shard(&self, table: &Arc<SlotMap>) -> Option<Vec<u64>> {
         self.all().iter().try_fold(vec![0; table.count()], |sums, log| {
             let keys = log.with_keyspace(|k| k.keys_by_shard(table, RECOUNT_KEYS))?;
@@ -89,7 +92,8 @@ impl Shards {
         })
     }
 
-    /// The status of the shards in a table, from that of the `logs` and this node's key samples of the last second.
+    /// The status of the shards in a table, from that of the `logs` and this node's key samples of the last
+    /// second.
     pub fn table_status(
         &self,
         table: &Arc<SlotMap>,
@@ -119,7 +123,8 @@ impl Shards {
         let status = |(number, slots): (usize, Vec<_>)| {
             let log = &logs[log_numbers[number]];
             let advertised = self.advertised(number).or(log.leader);
-            // Only the totals of a log that this node does not host are known. They are divided in proportion to the slots.
+            // Only the totals of a log that this node does not host are known. They are divided in proportion
+            // to the slots.
             let share = |total: u64| total * count(&slots) / count(&slots_of_logs[log.number]).max(1);
             let (keys, bytes) = if is_hosted(&log) {
                 (keys[number], bytes[number])

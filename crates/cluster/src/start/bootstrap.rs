@@ -1,6 +1,7 @@
 //! Decides whether a node with an empty data directory may create the cluster (`--bootstrap`, R92).
 //!
-//! It may only when all of its peers confirm, in one round, that they have no data. A peer that does not answer may hold the database.
+//! It may only when all of its peers confirm, in one round, that they have no data. A peer that does not
+//! answer may hold the database.
 
 use std::cell::Cell;
 use std::time::Duration;

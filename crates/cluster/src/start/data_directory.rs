@@ -1,5 +1,5 @@
-//! Safety checks on the data directory before the node joins Raft. They detect an empty directory where a member used to be, and a copy of
-//! a member's directory (R5, R91, R92).
+//! Safety checks on the data directory before the node joins Raft. They detect an empty directory where a
+//! member used to be, and a copy of a member's directory (R5, R91, R92).
 
 use std::io;
 use std::path::Path;
@@ -11,8 +11,8 @@ use quorate_replica::{Identity, Member, listen_for_members};
 
 use super::StartArgs;
 
-/// How long a node listens for members of an existing cluster before it bootstraps a new one. A leader contacts each member every 30 ms,
-/// and retries every 20 ms if the connection fails.
+/// How long a node listens for members of an existing cluster before it bootstraps a new one. A leader
+/// contacts each member every 30 ms, and retries every 20 ms if the connection fails.
 const BOOTSTRAP_GUARD_TIME: Duration = Duration::from_millis(500);
 
 /// What a node with an empty data directory may do. With `--join` it joins, unless this says otherwise.
@@ -25,7 +25,8 @@ pub enum BootstrapMode {
     Forced,
     /// Create the cluster if all nodes of `--join` confirm that they have no data, otherwise join.
     Bootstrap,
-    /// Only join. The directory still holds the data of a removed member, so the node does not confirm that it has none.
+    /// Only join. The directory still holds the data of a removed member, so the node does not confirm that
+    /// it has none.
     Rejoin,
     /// Refuse to start: the directory must already belong to a member (`--existing`).
     Never,
@@ -42,7 +43,8 @@ pub(crate) fn check_existing(env: &Env, args: &StartArgs) -> io::Result<()> {
         && !Identity::is_member(env, &args.data_dir)?
     {
         return Err(refused(format!(
-            "this node was removed from its cluster and has no node to join: give --join, or use another directory than {} to create a new cluster",
+            "this node was removed from its cluster and has no node to join: give --join, or use another \
+             directory than {} to create a new cluster",
             args.data_dir.display()
         )));
     }
@@ -50,14 +52,15 @@ pub(crate) fn check_existing(env: &Env, args: &StartArgs) -> io::Result<()> {
         return Ok(());
     }
     Err(refused(format!(
-        "{} holds no data of a node, but --existing requires it. Is its disk mounted? If the data is lost, remove the node from its \
-         cluster (QUORATE NODE REMOVE) and start it with --join instead of --existing. If no other node has the data, restore a backup",
+        "{} holds no data of a node, but --existing requires it. Is its disk mounted? If the data is lost, \
+         remove the node from its cluster (QUORATE NODE REMOVE) and start it with --join instead of \
+         --existing. If no other node has the data, restore a backup",
         args.data_dir.display()
     )))
 }
 
-/// Refuses a directory that has data but no identity, because the file was lost or a restore was interrupted. Runs before anything is
-/// written.
+/// Refuses a directory that has data but no identity, because the file was lost or a restore was interrupted.
+/// Runs before anything is written.
 pub(crate) fn check_identity_exists(env: &Env, dir: &Path) -> io::Result<()> {
     if !Identity::is_missing(env, dir)? {
         return Ok(());
@@ -70,8 +73,8 @@ pub(crate) fn check_identity_exists(env: &Env, dir: &Path) -> io::Result<()> {
         return Ok(());
     };
     Err(refused(format!(
-        "{} holds {data} and no identity. If a restore was interrupted, empty the directory and restore again. If the file \
-         `identity` was lost, put it back. {}",
+        "{} holds {data} and no identity. If a restore was interrupted, empty the directory and restore \
+         again. If the file `identity` was lost, put it back. {}",
         dir.display(),
         quorate_replica::REPLACE_NODE_ADVICE
     )))
@@ -82,8 +85,8 @@ pub(crate) fn bootstrap_guard_time(args: &StartArgs) -> Duration {
     BOOTSTRAP_GUARD_TIME.max(args.timing.election.1 * 3)
 }
 
-/// Listens for cluster members that expect a peer at this address. If one connects, the empty directory means lost data, and the node must
-/// not bootstrap a second database at the old address.
+/// Listens for cluster members that expect a peer at this address. If one connects, the empty directory means
+/// lost data, and the node must not bootstrap a second database at the old address.
 pub(crate) async fn check_address(bus: &mut dyn Listener, args: &StartArgs) -> io::Result<()> {
     let Some(called) = listen_for_members(bus, bootstrap_guard_time(args)).await? else { return Ok(()) };
     let (node, remove) = match called.to {
@@ -91,17 +94,18 @@ pub(crate) async fn check_address(bus: &mut dyn Listener, args: &StartArgs) -> i
         id => (format!("their node {id}"), format!("run QUORATE NODE REMOVE {id} on one of them and ")),
     };
     Err(refused(format!(
-        "{} is empty, but members of a cluster look for {node} at this address (node {} connects from {}). Starting would create a \
-         second database here, and clients would not find their data. If a disk is not mounted, mount it. If the data is lost, \
-         {remove}start this node with --join. To create a new database anyway, start it with --found",
+        "{} is empty, but members of a cluster look for {node} at this address (node {} connects from {}). \
+         Starting would create a second database here, and clients would not find their data. If a disk is \
+         not mounted, mount it. If the data is lost, {remove}start this node with --join. To create a new \
+         database anyway, start it with --found",
         args.data_dir.display(),
         called.from,
         called.at.ip()
     )))
 }
 
-/// Checks that a member's data directory is where it was. Otherwise it is a copy whose original may be running or may have run since, and
-/// it does not start without the operator's confirmation (R91).
+/// Checks that a member's data directory is where it was. Otherwise it is a copy whose original may be
+/// running or may have run since, and it does not start without the operator's confirmation (R91).
 pub(crate) fn check_not_copied(
     env: &Env,
     identity: &Identity,
@@ -114,12 +118,13 @@ pub(crate) fn check_not_copied(
         // A single-node cluster has no other members to disrupt.
         if unsafe_recovery::inspect(env, &args.data_dir).is_ok_and(|found| found.members.len() == 1) {
             tracing::warn!(
-                "{dir} is a copy, and this node has a new address. If the original is also running, they are now two databases"
+                "{dir} is a copy, and this node has a new address. If the original is also running, they are \
+                 now two databases"
             );
         } else {
             return Err(refused(format!(
-                "{dir} is a copy: node {} last ran on different files and at another address. The original may still be running, or \
-                 may have accepted writes since. {}",
+                "{dir} is a copy: node {} last ran on different files and at another address. The original \
+                 may still be running, or may have accepted writes since. {}",
                 identity.node_id(),
                 identity.copy_advice()
             )));

@@ -35,7 +35,8 @@ use data_directory::BootstrapMode;
 /// How long a node waits between attempts to join.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a node without a region waits for the timelines of silent members. It asks again while a restarted voter may not vote yet.
+/// How long a node without a region waits for the timelines of silent members. It asks again while a
+/// restarted voter may not vote yet.
 const TIMELINE_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The startup options of a node.
@@ -49,12 +50,13 @@ pub struct StartArgs {
     pub member: Member,
     /// Which values of `member` were not given.
     pub keep: Keep,
-    /// The bus addresses of nodes to join. If empty, a new data directory bootstraps a cluster. An existing member uses them for peer
-    /// discovery.
+    /// The bus addresses of nodes to join. If empty, a new data directory bootstraps a cluster. An existing
+    /// member uses them for peer discovery.
     pub join: Vec<String>,
     /// Whether an empty data directory may bootstrap a cluster.
     pub bootstrap_mode: BootstrapMode,
-    /// The operator confirms that the data directory was moved here and that the original will never run again.
+    /// The operator confirms that the data directory was moved here and that the original will never run
+    /// again.
     pub moved: bool,
     /// The cluster secret. If `None`, it is read from the data directory, or generated at bootstrap.
     pub secret: Option<Secret>,
@@ -70,7 +72,8 @@ pub struct StartArgs {
     pub config: Config,
 }
 
-/// The values that an existing member keeps from its membership record, because the operator did not set them.
+/// The values that an existing member keeps from its membership record, because the operator did not set
+/// them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Keep {
     /// Its role.
@@ -93,7 +96,8 @@ async fn start_node(env: Env, mut args: StartArgs) -> io::Result<(Cluster, Repli
         && !Identity::is_member(&env, &args.data_dir)?
     {
         return Err(io::Error::other(
-            "a witness cannot create a cluster: start a node with role data first, and pass its address to --join",
+            "a witness cannot create a cluster: start a node with role data first, and pass its address to \
+             --join",
         ));
     }
     data_directory::check_identity_exists(&env, &args.data_dir)?;
@@ -196,8 +200,9 @@ fn secret(env: &Env, identity: &Identity, args: &StartArgs) -> io::Result<Secret
         }
         (Some(given), Some(stored)) if is_member && given != stored && !identity.matches_secret(&given) => {
             return Err(refused(format!(
-                "the file given with --cluster-secret-file holds another secret than {}: this node is already a member and does not \
-                 need the option. If you are replacing the secret of the whole cluster, remove {} first",
+                "the file given with --cluster-secret-file holds another secret than {}: this node is \
+                 already a member and does not need the option. If you are replacing the secret of the whole \
+                 cluster, remove {} first",
                 file.display(),
                 file.display()
             )));
@@ -214,8 +219,8 @@ fn secret(env: &Env, identity: &Identity, args: &StartArgs) -> io::Result<Secret
         }
         (None, None) if !args.join.is_empty() => {
             return Err(refused(
-                "a node that joins needs the secret of the cluster: copy the file cluster-secret from the data directory of a \
-                 member, and pass the copy with --cluster-secret-file"
+                "a node that joins needs the secret of the cluster: copy the file cluster-secret from the \
+                 data directory of a member, and pass the copy with --cluster-secret-file"
                     .to_owned(),
             ));
         }
@@ -227,8 +232,8 @@ fn secret(env: &Env, identity: &Identity, args: &StartArgs) -> io::Result<Secret
     Ok(secret)
 }
 
-/// Joins or creates a cluster unless the data directory already belongs to one. Returns true if this node bootstraps the cluster, now or in
-/// an earlier start.
+/// Joins or creates a cluster unless the data directory already belongs to one. Returns true if this node
+/// bootstraps the cluster, now or in an earlier start.
 async fn join_or_bootstrap(
     env: &Env,
     identity: &Arc<Identity>,
@@ -240,7 +245,8 @@ async fn join_or_bootstrap(
     if identity.node_id() != 0 {
         if let Some(wanted) = args.node_id.filter(|id| *id != identity.node_id()) {
             let text = format!(
-                "the data directory {} belongs to node {}, not to node {wanted}: use another --data-dir or --node-id",
+                "the data directory {} belongs to node {}, not to node {wanted}: use another --data-dir or \
+                 --node-id",
                 args.data_dir.display(),
                 identity.node_id()
             );
@@ -278,7 +284,8 @@ async fn join_or_bootstrap(
     Ok(false)
 }
 
-/// Asks each node in turn until one accepts this node. Returns `None` if no cluster exists yet and this node must bootstrap it.
+/// Asks each node in turn until one accepts this node. Returns `None` if no cluster exists yet and this node
+/// must bootstrap it.
 async fn join(
     env: &Env,
     identity: &Arc<Identity>,
@@ -325,7 +332,8 @@ async fn join(
     }
 }
 
-/// Opens the log, refuses one that is missing or beyond repair, and reports whether acknowledged entries may have been lost (R6).
+/// Opens the log, refuses one that is missing or beyond repair, and reports whether acknowledged entries may
+/// have been lost (R6).
 async fn open_log(
     repair: &mut Repair,
     args: &StartArgs,
@@ -396,8 +404,8 @@ async fn readdress(cluster: Cluster, mut member: Member, keep: Keep) {
     }
 }
 
-/// Fsyncs the log once per second under `appendfsync everysec` (R8), and its watermark in every mode (R193). Also shrinks the cache of
-/// an idle log.
+/// Fsyncs the log once per second under `appendfsync everysec` (R8), and its watermark in every mode (R193).
+/// Also shrinks the cache of an idle log.
 async fn sync_every_second(log: Log) {
     loop {
         clock::sleep(Duration::from_secs(1)).await;

@@ -1,5 +1,6 @@
-//! A node announces its timeline to the members that it misses, and to the addresses of former members. Each answers with its own, so
-//! one connection in either direction is enough to fence the node with the earlier timeline (R160, R194).
+//! A node announces its timeline to the members that it misses, and to the addresses of former members. Each
+//! answers with its own, so one connection in either direction is enough to fence the node with the earlier
+//! timeline (R160, R194).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,7 +18,8 @@ use crate::regions::names;
 
 /// How often a node asks during a takeover.
 const TAKEOVER_INTERVAL: Duration = Duration::from_millis(50);
-/// A former member's address that refuses the handshake may belong to another cluster by now, so it is tried only this often.
+/// A former member's address that refuses the handshake may belong to another cluster by now, so it is tried
+/// only this often.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(60);
 /// For this long after a fork, the nodes call the addresses of former members.
 const FORMER_MEMBERS_MS: u64 = 30 * 86_400_000;
@@ -105,8 +107,8 @@ impl Inner {
         Ok(report)
     }
 
-    /// If the other node is on an earlier timeline, calls its members from now on. Those that have joined it since the fork know no node
-    /// of this timeline, and would keep serving after the other node is fenced.
+    /// If the other node is on an earlier timeline, calls its members from now on. Those that have joined it
+    /// since the fork know no node of this timeline, and would keep serving after the other node is fenced.
     fn remember_members_of(&self, other: &Announcement, members: &[String]) {
         let stored = self.consensus().identity().update_timeline(|own| {
             if own.is_final() && !own.lineage.is_separate_database() && other.timeline.rank() < own.rank() {

@@ -1,7 +1,8 @@
 //! Starts a timeline that the remaining members join with their logs as they are (R194).
 //!
-//! To Raft, that is a partition which separates the lost nodes for ever, so it loses nothing by itself. Each log then gets a term of the
-//! new timeline: by an election if it has its majority, and otherwise with its [forced voters](crate::shards::quorum_loss).
+//! To Raft, that is a partition which separates the lost nodes for ever, so it loses nothing by itself. Each
+//! log then gets a term of the new timeline: by an election if it has its majority, and otherwise with its
+//! [forced voters](crate::shards::quorum_loss).
 
 use std::time::Duration;
 
@@ -50,7 +51,8 @@ fn check_recovery(survey: &Survey, lost: &[NodeId], needs_all: bool) -> Result<(
     Ok(())
 }
 
-/// A silent region may have taken over. A fork would discard its writes, so the operator must give it up by name.
+/// A silent region may have taken over. A fork would discard its writes, so the operator must give it up by
+/// name.
 fn check_other_region(survey: &Survey, me: NodeId, lost: &[NodeId]) -> Result<(), String> {
     let region = survey.own.members.get(&me).map(|member| &member.region);
     let mut members = survey.own.members.iter().chain(&survey.newest().members);
@@ -58,16 +60,19 @@ fn check_other_region(survey: &Survey, me: NodeId, lost: &[NodeId]) -> Result<()
         .find(|(id, it)| Some(&it.region) != region && !lost.contains(id) && survey.report_of(it).is_none())
     {
         Some((id, _)) => Err(format!(
-            "node {id} does not respond, and its region may have taken over. Restore the link, or name it as lost"
+            "node {id} does not respond, and its region may have taken over. Restore the link, or name it as \
+             lost"
         )),
         None => Ok(()),
     }
 }
 
 impl Cluster {
-    /// The first step of `QUORATE RECOVER ACCEPT-LOSS`: moves the other members to a timeline that fences the `lost` ones.
+    /// The first step of `QUORATE RECOVER ACCEPT-LOSS`: moves the other members to a timeline that fences the
+    /// `lost` ones.
     ///
-    /// It does so even if all logs have their majority, because a lost node may have started a timeline of its own.
+    /// It does so even if all logs have their majority, because a lost node may have started a timeline of
+    /// its own.
     ///
     /// # Errors
     /// A message for the operator.
@@ -107,17 +112,21 @@ impl Cluster {
         self.fork(&survey, lost).await
     }
 
-    /// Checks that ordinary membership changes can remove the `lost` voters from log 0, which still has its majority.
+    /// Checks that ordinary membership changes can remove the `lost` voters from log 0, which still has its
+    /// majority.
     fn check_remaining_voters(&self, lost: &[NodeId]) -> Result<(), String> {
         let view = self.consensus().view();
         let remaining = Vec::from_iter(view.voters.iter().copied().filter(|id| !lost.contains(id)));
         if has_data_in_each_majority(&view, &remaining) {
             return Ok(());
         }
-        Err("witnesses alone would be a majority of the voters. Add a data node, and remove a lost one with QUORATE NODE REMOVE".to_owned())
+        Err("witnesses alone would be a majority of the voters. Add a data node, and remove a lost one with \
+             QUORATE NODE REMOVE"
+            .to_owned())
     }
 
-    /// Starts a timeline without the `lost` members, and returns once all others that are in the survey have joined it.
+    /// Starts a timeline without the `lost` members, and returns once all others that are in the survey have
+    /// joined it.
     pub(crate) async fn fork(&self, survey: &Survey, lost: &[NodeId]) -> Result<(), String> {
         let (consensus, parent, newest) = (self.consensus(), survey.own.timeline(), survey.newest());
         let mut members = survey.own.members.clone();
@@ -177,7 +186,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts an election in each log that this node still leads in a term of an earlier timeline. That advances its fencing tokens.
+    /// Starts an election in each log that this node still leads in a term of an earlier timeline. That
+    /// advances its fencing tokens.
     pub(super) async fn elect_on_timeline(&self, own: &Timeline) {
         let elect = async |log: Consensus| {
             let view = log.view();

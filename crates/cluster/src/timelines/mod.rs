@@ -23,7 +23,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a node announces its timeline to a node that it misses.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The error with which a node stops when it finds a later timeline. The next start rewinds its log, or fails with [`Superseded`].
+/// The error with which a node stops when it finds a later timeline. The next start rewinds its log, or fails
+/// with [`Superseded`].
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("this node is fenced, because a takeover or a recovery has started a later timeline")]
 pub struct Fenced;
@@ -31,8 +32,9 @@ pub struct Fenced;
 /// The error with which a node refuses to start if a later timeline has no place for it.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "node {0} was removed from the cluster by a recovery or a takeover that continued without it. Its data directory may have writes that \
-     the cluster has lost: `quorate restore` reads them. To add it again as a new node, start it with --join and an empty directory"
+    "node {0} was removed from the cluster by a recovery or a takeover that continued without it. Its data \
+     directory may have writes that the cluster has lost: `quorate restore` reads them. To add it again as a \
+     new node, start it with --join and an empty directory"
 )]
 pub struct Superseded(pub u64);
 

@@ -1,5 +1,6 @@
-//! Before Raft starts, a node asks the other members for their timeline. So a node that returns after a fork serves nothing if it can
-//! reach the new timeline. This is also the only time at which a node can rewind its log.
+//! Before Raft starts, a node asks the other members for their timeline. So a node that returns after a fork
+//! serves nothing if it can reach the new timeline. This is also the only time at which a node can rewind its
+//! log.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ pub(crate) struct StartingNode<'a> {
 }
 
 impl StartingNode<'_> {
-    /// Moves this node to a later timeline, if it finds one. A node that knows that it is fenced waits for that timeline.
+    /// Moves this node to a later timeline, if it finds one. A node that knows that it is fenced waits for
+    /// that timeline.
     ///
     /// A silent member delays the start by `limit`, or without that by the timeout for a distant region.
     pub(crate) async fn follow(&self, limit: Option<Duration>) -> io::Result<()> {
@@ -57,7 +59,8 @@ impl StartingNode<'_> {
         Err(io::Error::new(io::ErrorKind::PermissionDenied, Superseded(identity.node_id())))
     }
 
-    /// The first start of a recovered cluster. It has no writes of its own yet, so it gives way to an old cluster that serves again.
+    /// The first start of a recovered cluster. It has no writes of its own yet, so it gives way to an old
+    /// cluster that serves again.
     async fn confirm_replacement(&self, own: &Timeline) -> io::Result<()> {
         let (client, lineage) = (TimelineClient::new(self.env, self.identity, self.secret), &own.lineage);
         let answers =
@@ -73,16 +76,18 @@ impl StartingNode<'_> {
             {
                 let dir = self.identity.dir().display();
                 return Err(io::Error::other(format!(
-                    "the cluster that {dir} was recovered from has come back: the node at {bus} has a leader. To keep that cluster, join \
-                     it with an empty directory. Otherwise run `quorate recover --data-dir {dir} --accept-loss --yes` again, with \
-                     --separate to run beside it, or with --replace to stop it and lose its later writes"
+                    "the cluster that {dir} was recovered from has come back: the node at {bus} has a \
+                     leader. To keep that cluster, join it with an empty directory. Otherwise run `quorate \
+                     recover --data-dir {dir} --accept-loss --yes` again, with --separate to run beside it, \
+                     or with --replace to stop it and lose its later writes"
                 )));
             }
         }
         self.identity.update_timeline(|own| own.is_provisional = false)
     }
 
-    /// Writes the lost-writes file of a superseded node, once. A restored cluster has no ancestry, and an ancestry covers only log 0.
+    /// Writes the lost-writes file of a superseded node, once. A restored cluster has no ancestry, and an
+    /// ancestry covers only log 0.
     async fn list_lost_writes(&self) -> io::Result<()> {
         let ancestry = self.identity.timeline().superseded_by.unwrap_or_default();
         if let Some((last_term, _)) = ancestry.last()
@@ -101,7 +106,8 @@ impl StartingNode<'_> {
         Ok(!disk.list(&dir.join("shards"))?.iter().all(is_closed))
     }
 
-    /// Returns the error that restarts this node, once there is a later timeline. A repair would wait for the earlier one for ever.
+    /// Returns the error that restarts this node, once there is a later timeline. A repair would wait for the
+    /// earlier one for ever.
     pub(crate) async fn fenced(&self) -> io::Error {
         loop {
             clock::sleep(REQUEST_TIMEOUT).await;
@@ -118,7 +124,8 @@ impl StartingNode<'_> {
         let has_several = self.has_several_logs()?;
         let (members, log) =
             (client.recorded_peers(), OwnLog { is_empty: !identity.is_initialized(), has_several });
-        // A node without recorded members may have joined and got no entry yet. It decides once its log is open.
+        // A node without recorded members may have joined and got no entry yet. It decides once its log is
+        // open.
         let uses_hints = !members.is_empty() || own.is_fenced || log.is_empty && !identity.is_founder();
         let mut addresses = members.clone();
         addresses.extend(former_addresses(&own).chain(hints.iter().filter(|_| uses_hints).cloned()));

@@ -1,5 +1,5 @@
-//! An emergency command runs when the local membership and timeline are most likely to be stale. So it first asks every node that it can
-//! reach, and the members that those nodes list (R197).
+//! An emergency command runs when the local membership and timeline are most likely to be stale. So it first
+//! asks every node that it can reach, and the members that those nodes list (R197).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -59,7 +59,8 @@ impl Survey {
 }
 
 impl Inner {
-    /// Exchanges timelines with all nodes that this node can find, except the members for which `is_skipped` is true.
+    /// Exchanges timelines with all nodes that this node can find, except the members for which `is_skipped`
+    /// is true.
     pub(crate) async fn survey(&self, limit: Duration, is_skipped: impl Fn(&Member) -> bool) -> Survey {
         let members = self.consensus().view().members;
         let skipped = members.values().filter(|member| is_skipped(member)).map(|member| member.bus.clone());

@@ -1,7 +1,8 @@
-//! The non-backtracking matcher. It splits the pattern at each `*` and finds the leftmost match of each part in turn.
+//! The non-backtracking matcher. It splits the pattern at each `*` and finds the leftmost match of each part
+//! in turn.
 //!
-//! A literal part uses substring search. A part with `?` or classes uses the Shift-And algorithm, with one state bit per byte of the part
-//! and 64 bits per step.
+//! A literal part uses substring search. A part with `?` or classes uses the Shift-And algorithm, with one
+//! state bit per byte of the part and 64 bits per step.
 
 use memchr::memmem::Finder;
 

@@ -1,4 +1,5 @@
-//! The arguments of one field of a schema. Its options may have any order, because client libraries differ in it.
+//! The arguments of one field of a schema. Its options may have any order, because client libraries differ in
+//! it.
 
 use super::words::{Result, Words, invalid, is, shown, unknown, unsupported};
 use super::{

@@ -1,6 +1,8 @@
-//! The definition of a search index: what `FT.CREATE` and `FT.ALTER` have said. Definitions are replicated, and indexes are derived.
+//! The definition of a search index: what `FT.CREATE` and `FT.ALTER` have said. Definitions are replicated,
+//! and indexes are derived.
 //!
-//! `parse` and `fields` read the arguments, and `print` writes them. Apply runs both, and stores a definition as its printed arguments.
+//! `parse` and `fields` read the arguments, and `print` writes them. Apply runs both, and stores a definition
+//! as its printed arguments.
 
 mod fields;
 mod parse;

@@ -65,7 +65,8 @@ impl Definition {
         }
         let mut altered = self.clone();
         altered.take_fields(words)?;
-        // The first new field may have a name such as SORTABLE, which the stored form would attach to the field before it.
+        // The first new field may have a name such as SORTABLE, which the stored form would attach to the
+        // field before it.
         let stored = altered.to_args();
         let parsed = Self::parse(&Vec::from_iter(stored.iter().map(Vec::as_slice)));
         parsed

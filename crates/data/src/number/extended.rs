@@ -1,7 +1,7 @@
 //! Software emulation of 80-bit extended floats, for INCRBYFLOAT and HINCRBYFLOAT (R12).
 //!
-//! Redis adds in C's `long double`, which on x86-64 is the x87 format with a 64-bit mantissa, and prints 17 decimals. That is why 0.1 + 0.2
-//! gives 0.3 in Redis. A `double` would give a different reply.
+//! Redis adds in C's `long double`, which on x86-64 is the x87 format with a 64-bit mantissa, and prints 17
+//! decimals. That is why 0.1 + 0.2 gives 0.3 in Redis. A `double` would give a different reply.
 
 use num_bigint::BigUint;
 
@@ -57,9 +57,11 @@ impl Extended {
     /// The largest finite number.
     pub const MAX: Self = Self::Finite { negative: false, mantissa: u64::MAX, exponent: 16320 };
 
-    /// Parses what C's `strtold` accepts, correctly rounded: decimal, hexadecimal (`0x1.8p3`), `inf` and `infinity`.
+    /// Parses what C's `strtold` accepts, correctly rounded: decimal, hexadecimal (`0x1.8p3`), `inf` and
+    /// `infinity`.
     ///
-    /// Returns `None` for NaN, whitespace, trailing text, overflow, underflow to zero, and texts of 5120 bytes or more.
+    /// Returns `None` for NaN, whitespace, trailing text, overflow, underflow to zero, and texts of 5120
+    /// bytes or more.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         if text.len() > TEXT_BYTES_MAX {
@@ -107,7 +109,8 @@ impl Extended {
         }
     }
 
-    /// Formats the number as Redis does: 17 decimals, rounded half to even, without trailing zeros. `None` if it is infinite.
+    /// Formats the number as Redis does: 17 decimals, rounded half to even, without trailing zeros. `None` if
+    /// it is infinite.
     #[must_use]
     pub fn format_human(self) -> Option<String> {
         let Self::Finite { negative, mantissa, exponent } = self else {
@@ -163,8 +166,8 @@ fn add_finite(large: (bool, u64, i32), small: (bool, u64, i32)) -> Extended {
     let distance = large_exponent.abs_diff(small_exponent);
     let wide_large = u128::from(large_mantissa) << GUARD_BITS;
     let wide_small = u128::from(small_mantissa) << GUARD_BITS;
-    // Bits that are shifted out become a sticky bit. More than 60 guard bits remain above it after any cancellation, so it only breaks
-    // ties.
+    // Bits that are shifted out become a sticky bit. More than 60 guard bits remain above it after any
+    // cancellation, so it only breaks ties.
     let mut shifted = wide_small.checked_shr(distance).unwrap_or(0);
     if small_mantissa != 0 && distance > wide_small.trailing_zeros() {
         shifted |= 1;

@@ -3,13 +3,15 @@
 use super::rounding::{BINARY64, Rounded, round_scanned};
 use super::scan::{Magnitude, scan};
 
-/// The maximum length of a hexadecimal `double`, in bytes. Redis has no limit, but rounding takes quadratic time, and real inputs are far
-/// shorter.
+/// The maximum length of a hexadecimal `double`, in bytes. Redis has no limit, but rounding takes quadratic
+/// time, and real inputs are far shorter.
 const HEXADECIMAL_BYTES_MAX: usize = 5 * 1024;
 
-/// Parses what C's `strtod` accepts, correctly rounded: decimal, hexadecimal (`0x1.8p3`), `inf` and `infinity`.
+/// Parses what C's `strtod` accepts, correctly rounded: decimal, hexadecimal (`0x1.8p3`), `inf` and
+/// `infinity`.
 ///
-/// Returns `None` for NaN, whitespace, trailing text, overflow, and underflow to zero (`ERR value is not a valid float`).
+/// Returns `None` for NaN, whitespace, trailing text, overflow, and underflow to zero
+/// (`ERR value is not a valid float`).
 #[must_use]
 pub fn parse_f64(text: &[u8]) -> Option<f64> {
     let scanned = scan(text)?;
@@ -28,7 +30,8 @@ fn parse_decimal(text: &[u8]) -> Option<f64> {
 }
 
 fn parse_hexadecimal(text_bytes: usize, magnitude: &Magnitude<'_>) -> Option<f64> {
-    /// The implicit leading bit of a normal number. Denormal numbers lack it, and share the exponent of the smallest normal number.
+    /// The implicit leading bit of a normal number. Denormal numbers lack it, and share the exponent of the
+    /// smallest normal number.
     const HIDDEN_BIT: u64 = 1 << 52;
     if text_bytes > HEXADECIMAL_BYTES_MAX {
         return None;

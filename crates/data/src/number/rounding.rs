@@ -88,7 +88,8 @@ pub(super) fn round_scanned(format: Format, magnitude: &Magnitude<'_>) -> Rounde
 
 /// Rounds `number × 10^exponent`, where `number` has `digits` decimal digits.
 fn round_decimal(format: Format, number: &BigUint, digits: usize, exponent: i64) -> Rounded {
-    // Skip computing the power of ten if the number is out of range for any format with at most 16 exponent bits.
+    // Skip computing the power of ten if the number is out of range for any format with at most 16 exponent
+    // bits.
     let magnitude = exponent + digits as i64;
     if magnitude > 5_000 {
         return Rounded::Overflow;

@@ -51,7 +51,8 @@ impl Checksum {
     }
 }
 
-/// Writes an RDB file of version 11 incrementally. The length of the file does not depend on the order of the keys.
+/// Writes an RDB file of version 11 incrementally. The length of the file does not depend on the order of the
+/// keys.
 pub struct Writer {
     out: Vec<u8>,
     checksum: Checksum,

@@ -161,8 +161,8 @@ fn push_all(list: &mut List, elements: &[Element<'_>]) {
     }
 }
 
-/// Reads a quicklist. Its nodes are ziplists or, in version 2, listpacks and large elements. Only a list with a single packed node can get
-/// the listpack encoding.
+/// Reads a quicklist. Its nodes are ziplists or, in version 2, listpacks and large elements. Only a list with
+/// a single packed node can get the listpack encoding.
 fn take_quicklist(reader: &mut Reader<'_>, rules: &EncodingRules, is_2: bool) -> Option<List> {
     let mut list = List::new();
     let (mut nodes, mut has_plain) = (0, false);

@@ -1,6 +1,7 @@
 //! LZF decompression. Redis compresses long strings into literal runs and back references.
 
-/// Decompresses data that must expand to exactly `len` bytes. The length is verified before anything is allocated.
+/// Decompresses data that must expand to exactly `len` bytes. The length is verified before anything is
+/// allocated.
 pub(super) fn decompress(packed: &[u8], len: usize) -> Option<Vec<u8>> {
     if decompressed_len(packed)? != len {
         return None;

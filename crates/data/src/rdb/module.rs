@@ -1,5 +1,5 @@
-//! The values of Redis modules: a 64-bit ID, and then tagged items up to the tag 0. The ID has the type's name in 9 × 6 bits, and a
-//! version in 10 bits.
+//! The values of Redis modules: a 64-bit ID, and then tagged items up to the tag 0. The ID has the type's
+//! name in 9 × 6 bits, and a version in 10 bits.
 
 use std::borrow::Cow;
 

@@ -8,7 +8,8 @@ use crate::{listpack::Element, number::parse_f64, types::string::STRING_BYTES_MA
 /// The limit on the total decompressed size of the strings in one payload.
 pub const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;
 
-/// The limit on the decompressed size of one container, such as a listpack. Its elements take more memory once they are loaded.
+/// The limit on the decompressed size of one container, such as a listpack. Its elements take more memory
+/// once they are loaded.
 const CONTAINER_BYTES_MAX: usize = 16 << 20;
 
 /// A cursor over the unread part of a payload.
@@ -91,7 +92,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads a count of items. Each item takes at least 1 byte, so a count above the remaining length is rejected.
+    /// Reads a count of items. Each item takes at least 1 byte, so a count above the remaining length is
+    /// rejected.
     pub(super) fn count(&mut self) -> Option<usize> {
         let count = usize::try_from(self.length()?).ok()?;
         (count <= self.rest.len()).then_some(count)

@@ -20,7 +20,8 @@ pub(super) const PACKED: u8 = 2;
 pub(super) fn put_value(out: &mut Vec<u8>, value: &Value, version: Version) {
     match value {
         Value::String(string) => put_str(out, string),
-        // Only replies below cluster version 7 contain these two forms. They are never used to transfer a lock or a queue.
+        // Only replies below cluster version 7 contain these two forms. They are never used to transfer a
+        // lock or a queue.
         Value::Lock(lock) => put_str(out, lock.as_string()),
         Value::Queue(_) => put_str(out, &Str::text(b"")),
         Value::List(list) => put_list(out, list),

@@ -5,10 +5,12 @@ use crate::number::parse_i64;
 use crate::types::list::ListpackLimit;
 use crate::value::Value;
 
-/// Whether the payload of a value may have at most `bytes_max` bytes. The answer depends only on the contents (R204).
+/// Whether the payload of a value may have at most `bytes_max` bytes. The answer depends only on the contents
+/// (R204).
 ///
-/// For a list, set, hash, sorted set or stream, the work is proportional to `bytes_max`, and so is the payload of a value that passes. A
-/// stream counts with all its idempotency records, although a payload omits those that have expired.
+/// For a list, set, hash, sorted set or stream, the work is proportional to `bytes_max`, and so is the
+/// payload of a value that passes. A stream counts with all its idempotency records, although a payload omits
+/// those that have expired.
 #[must_use]
 pub fn may_fit(value: &Value, bytes_max: usize) -> bool {
     // On average, a field takes at least 2 bytes.
@@ -24,7 +26,8 @@ pub fn may_fit(value: &Value, bytes_max: usize) -> bool {
         Value::SortedSet(set) => {
             has_few(set) && sum_fits(set.iter().map(|(member, _)| least_bytes(member) + 2), bytes_max)
         }
-        // The nodes come first, because their fields are copies. A field is up to 8 times as large as its part of the payload.
+        // The nodes come first, because their fields are copies. A field is up to 8 times as large as its
+        // part of the payload.
         Value::Stream(stream) => {
             has_few(&**stream)
                 && sum_fits(stream.nodes().map(|node| node.listpack().len()), bytes_max)

@@ -18,8 +18,9 @@ use crate::{
 /// Encodes an unknown entry count or active time.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Marks a trailer after a stream whose subscribers may have missed entries. The trailer holds what only `XSUB` needs: the last trimmed ID,
-/// and the gaps of each group. Redis and Valkey ignore the bytes between a value and the footer, so they still accept the payload.
+/// Marks a trailer after a stream whose subscribers may have missed entries. The trailer holds what only
+/// `XSUB` needs: the last trimmed ID, and the gaps of each group. Redis and Valkey ignore the bytes between a
+/// value and the footer, so they still accept the payload.
 const GAPS_MARK: &[u8] = b"gaps";
 
 /// Appends a stream in the format of `version`, which has no settings and no producers.
@@ -31,7 +32,8 @@ pub(super) fn put(out: &mut Vec<u8>, stream: &Stream, version: Version) {
 
 /// Appends a stream in the oldest format that loses nothing, and returns the version of that format.
 ///
-/// [`Version::V10`] is the fallback for old servers. There a consumer without a name gets the entries that `XNACK` has released.
+/// [`Version::V10`] is the fallback for old servers. There a consumer without a name gets the entries that
+/// `XNACK` has released.
 pub(super) fn put_lossless(out: &mut Vec<u8>, stream: &Stream, version: Version, now_ms: u64) -> u16 {
     let config = stream.extra().map(|extra| extra.config).unwrap_or_default();
     let has_released = || stream.groups().any(|group| released(group).next().is_some());

@@ -312,7 +312,8 @@ proptest! {
         }
     }
 
-    /// Small values are built in one step from a listpack, but element by element from the plain types. Both must agree.
+    /// Small values are built in one step from a listpack, but element by element from the plain types. Both
+    /// must agree.
     #[test]
     fn a_listpack_gives_what_its_elements_give_one_by_one(
         texts in prop::collection::vec("[a-f]{0,2}|-?[0-9]|[a-f]{3}|x{128,300}", 0..12),

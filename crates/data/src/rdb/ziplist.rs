@@ -33,7 +33,8 @@ pub(super) fn elements(list: &[u8]) -> Option<Vec<Element<'_>>> {
     is_valid.then_some(elements)
 }
 
-/// Decodes the entry at offset `at`, whose predecessor has `before` bytes. Also returns the offset of the next entry.
+/// Decodes the entry at offset `at`, whose predecessor has `before` bytes. Also returns the offset of the
+/// next entry.
 fn take_entry(list: &[u8], at: usize, before: usize) -> Option<(Element<'_>, usize)> {
     let (prevlen, mut at) = match *list.get(at)? {
         BIG_PREVLEN => (u32::from_le_bytes(list.get(at + 1..at + 5)?.try_into().ok()?) as usize, at + 5),

@@ -1,4 +1,5 @@
-//! The difference between a tree and a changed clone of it. Shared subtrees are skipped, so the cost follows the size of the change.
+//! The difference between a tree and a changed clone of it. Shared subtrees are skipped, so the cost follows
+//! the size of the change.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -7,8 +8,9 @@ use std::sync::Arc;
 use super::{Node, Tree};
 
 impl<E: Clone> Tree<E> {
-    /// Calls `visit` with the old and the new form of each element that may differ, in order. Both trees must be sorted by `order`, without
-    /// duplicates. Which equal pairs are visited depends on the history of the trees, so the caller must compare each pair.
+    /// Calls `visit` with the old and the new form of each element that may differ, in order. Both trees must
+    /// be sorted by `order`, without duplicates. Which equal pairs are visited depends on the history of the
+    /// trees, so the caller must compare each pair.
     pub fn diff<'a>(
         &'a self,
         new: &'a Self,

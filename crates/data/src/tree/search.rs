@@ -9,8 +9,8 @@ pub trait Seek<E> {
     /// Compares `element` with the key.
     fn order(&self, element: &E) -> Ordering;
 
-    /// A number for interpolation search, such as a hash. It must be non-decreasing along the sequence and uniformly distributed. Return 0
-    /// for all elements to get binary search.
+    /// A number for interpolation search, such as a hash. It must be non-decreasing along the sequence and
+    /// uniformly distributed. Return 0 for all elements to get binary search.
     fn hint(element: &E) -> u64;
 
     /// The interpolation number of the key.
@@ -56,8 +56,8 @@ impl<'a, S> ByKey<'a, S> {
 
     /// The number of leading items for which `is_before` is true.
     ///
-    /// Interpolation search (Perl, Itai, Avni, CACM 1978) finds uniformly distributed numbers within one or two cache lines. Binary search
-    /// would touch a new line at each step.
+    /// Interpolation search (Perl, Itai, Avni, CACM 1978) finds uniformly distributed numbers within one or
+    /// two cache lines. Binary search would touch a new line at each step.
     fn bound<E, T>(&self, items: &[T], is_before: impl Fn(&T) -> bool) -> usize
     where
         S: Seek<E>,

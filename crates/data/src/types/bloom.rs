@@ -1,7 +1,7 @@
 //! Scalable Bloom filters (Almeida et al., 2007), with the same bits as in Redis.
 //!
-//! An item that no layer contains goes into the newest. Each layer has half the error rate of the one before, so the sum of the rates
-//! stays below the requested one.
+//! An item that no layer contains goes into the newest. Each layer has half the error rate of the one before,
+//! so the sum of the rates stays below the requested one.
 
 use quorate_inject::{Bug, is_injected};
 use quorate_memory::{Footprint, Mover, Visitor, footprint};
@@ -17,7 +17,8 @@ const LN_2: f64 = 0.693_147_180_559_945;
 const LN_2_SQUARED: f64 = 0.480_453_013_918_201;
 const SEED: u64 = 0xc6a4_a793_5bd1_e995;
 
-/// The two values of the header's options. Other values stand for the hashing of older versions of Redis's module.
+/// The two values of the header's options. Other values stand for the hashing of older versions of Redis's
+/// module.
 const SCALING: u32 = 5;
 const NON_SCALING: u32 = 13;
 /// The widths of the numbers in an encoded header, and in each of its layers.
@@ -180,7 +181,8 @@ impl Bloom {
         }
     }
 
-    /// A copy without what may differ between equal filters of two servers: the last digit of a logarithm, and an unused expansion.
+    /// A copy without what may differ between equal filters of two servers: the last digit of a logarithm,
+    /// and an unused expansion.
     #[must_use]
     pub fn normalized(&self) -> Self {
         let mut copy = self.clone();
@@ -248,7 +250,8 @@ impl Bloom {
         }
     }
 
-    /// Adds an item, and returns whether it is new. Fails, and changes nothing, if the filter is full and cannot grow.
+    /// Adds an item, and returns whether it is new. Fails, and changes nothing, if the filter is full and
+    /// cannot grow.
     pub fn add(&mut self, hash: ItemHash) -> Result<bool, CommandError> {
         let Some(insertion) = self.plan(hash, &mut Budget::new(1))? else { return Ok(false) };
         self.insert(insertion);

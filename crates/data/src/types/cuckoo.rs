@@ -1,8 +1,9 @@
 //! Cuckoo filters (Fan et al., 2014), with the same bytes as in Redis.
 //!
-//! A slot holds a fingerprint of one byte, or 0. An item has two buckets in each layer. The numbers of buckets are powers of two that never
-//! decrease, so two items that are indistinguishable in one layer are so in all older layers. That is why a fingerprint may move to an
-//! older layer, and why a deletion must take the newest match.
+//! A slot holds a fingerprint of one byte, or 0. An item has two buckets in each layer. The numbers of
+//! buckets are powers of two that never decrease, so two items that are indistinguishable in one layer are so
+//! in all older layers. That is why a fingerprint may move to an older layer, and why a deletion must take
+//! the newest match.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +60,8 @@ pub struct Settings {
     pub bucket_size: u8,
     /// The most fingerprints that one insertion displaces: at least 1.
     pub iterations_max: u16,
-    /// The factor between the sizes of successive layers, before rounding: at most 32,768. With 0 the filter does not grow.
+    /// The factor between the sizes of successive layers, before rounding: at most 32,768. With 0 the filter
+    /// does not grow.
     pub expansion: u16,
 }
 
@@ -126,7 +128,8 @@ impl Cuckoo {
         self.find_in_layers((0..self.layers.len()).rev(), item, item.fingerprint, budget)
     }
 
-    /// An upper bound of the copies of an item. As in Redis, a match counts twice if the item's two buckets are the same.
+    /// An upper bound of the copies of an item. As in Redis, a match counts twice if the item's two buckets
+    /// are the same.
     #[must_use]
     pub fn count(&self, item: Item) -> usize {
         let matches = |slots: &[u8]| memchr::memchr_iter(item.fingerprint, slots).count();
@@ -137,7 +140,8 @@ impl Cuckoo {
         (0..self.layers.len()).flat_map(in_layer).sum()
     }
 
-    /// Plans to add a copy of an item. `None` if the filter is full. Fails if another layer would make it too large.
+    /// Plans to add a copy of an item. `None` if the filter is full. Fails if another layer would make it too
+    /// large.
     pub fn plan(&self, item: Item, budget: &mut Budget) -> Result<Option<Insertion>, CommandError> {
         let (count, mut displaced) = (self.layers.len(), BTreeMap::new());
         let free =
@@ -157,7 +161,8 @@ impl Cuckoo {
         Ok(Some(Insertion { displaced, free_slot, fingerprint: item.fingerprint }))
     }
 
-    /// Plans moves in the newest layer until a displaced fingerprint finds a free slot. Returns that slot and that fingerprint.
+    /// Plans moves in the newest layer until a displaced fingerprint finds a free slot. Returns that slot and
+    /// that fingerprint.
     fn displace(
         &self,
         mut item: Item,
@@ -192,7 +197,8 @@ impl Cuckoo {
         self.header.items = self.header.items.saturating_add(1);
     }
 
-    /// Clears a slot that [`Self::find`] has returned. When the deletions exceed a tenth of the items, it tries to free the newest layers.
+    /// Clears a slot that [`Self::find`] has returned. When the deletions exceed a tenth of the items, it
+    /// tries to free the newest layers.
     pub fn delete(&mut self, slot: Position, budget: &mut Budget) {
         self.set(slot, EMPTY);
         self.header.items = self.header.items.saturating_sub(1);
@@ -208,7 +214,8 @@ impl Cuckoo {
         }
     }
 
-    /// Moves fingerprints to older layers while the budget lasts, and frees empty layers at the end. Returns whether anything has changed.
+    /// Moves fingerprints to older layers while the budget lasts, and frees empty layers at the end. Returns
+    /// whether anything has changed.
     pub fn compact(&mut self, budget: &mut Budget) -> bool {
         let mut has_changed = std::mem::take(&mut self.header.deletions) > 0;
         for layer in (1..self.layers.len()).rev() {

@@ -1,7 +1,9 @@
-//! What Bloom and cuckoo filters share: a header, layers of bytes, limits, and the formats of `SCANDUMP` and snapshots.
+//! What Bloom and cuckoo filters share: a header, layers of bytes, limits, and the formats of `SCANDUMP` and
+//! snapshots.
 //!
-//! A filter grows by adding a layer, which Redis calls a sub-filter. An insertion is planned without changing the filter, and applying the
-//! plan cannot fail. In a snapshot, the first field is the header, and each further field is a page.
+//! A filter grows by adding a layer, which Redis calls a sub-filter. An insertion is planned without changing
+//! the filter, and applying the plan cannot fail. In a snapshot, the first field is the header, and each
+//! further field is a page.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -179,7 +181,8 @@ impl<H: Header> Filter<H> {
         size_of::<Self>() + self.layers.iter().map(Pages::memory_bytes).sum::<usize>()
     }
 
-    /// The next cursor and the chunk that `SCANDUMP` returns, or `None` at the end. After the header, a cursor is 1 + an offset.
+    /// The next cursor and the chunk that `SCANDUMP` returns, or `None` at the end. After the header, a
+    /// cursor is 1 + an offset.
     pub fn chunk(&self, cursor: usize) -> Option<(usize, Vec<u8>)> {
         let Some(start) = cursor.checked_sub(1) else { return Some((1, self.header.encode())) };
         let Position { layer, offset } = self.position(start)?;

@@ -1,7 +1,8 @@
 //! The hash type: a map from strings to strings.
 //!
-//! As in Redis, a small hash is packed and keeps its insertion order. A hash that exceeds the thresholds is converted to a tree ordered by
-//! field hash, and never converts back. OBJECT ENCODING exposes the encoding, so it is part of the state.
+//! As in Redis, a small hash is packed and keeps its insertion order. A hash that exceeds the thresholds is
+//! converted to a tree ordered by field hash, and never converts back. OBJECT ENCODING exposes the encoding,
+//! so it is part of the state.
 
 use std::borrow::Cow;
 
@@ -46,8 +47,8 @@ impl Hash {
         Self::default()
     }
 
-    /// Builds in one step what calling [`Self::set`] for each field and value would build. `None` if the result is not packed or a field
-    /// repeats.
+    /// Builds in one step what calling [`Self::set`] for each field and value would build. `None` if the
+    /// result is not packed or a field repeats.
     pub(crate) fn small_of(rules: &EncodingRules, strings: &[Text<'_>]) -> Option<Self> {
         let fits = strings.len() / 2 <= rules.hash_entries_max
             && strings.iter().all(|string| string.len() <= rules.hash_value_max);

@@ -1,7 +1,8 @@
 //! A map ordered by key hash: the `hashtable` encoding of large sets and hashes.
 //!
-//! The hash is keyed with the cluster's secret, so clients cannot craft collisions. Iteration order, scan cursors and random picks depend
-//! only on the contents (R11). Each entry stores its hash, so set operations need not rehash members.
+//! The hash is keyed with the cluster's secret, so clients cannot craft collisions. Iteration order, scan
+//! cursors and random picks depend only on the contents (R11). Each entry stores its hash, so set operations
+//! need not rehash members.
 
 mod pair;
 

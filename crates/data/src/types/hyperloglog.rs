@@ -1,11 +1,12 @@
 //! HyperLogLog: approximate counting of distinct elements, in a string of at most 12 KiB.
 //!
-//! The format is Redis's, so the strings are interchangeable. The 16-byte header holds `HYLL`, the encoding, 3 unused bytes, and the cached
-//! estimate, whose highest bit marks it as stale. 16384 registers follow. They are either dense (6 bits each, lowest bits first) or
-//! run-length encoded (module `sparse`).
+//! The format is Redis's, so the strings are interchangeable. The 16-byte header holds `HYLL`, the encoding,
+//! 3 unused bytes, and the cached estimate, whose highest bit marks it as stale. 16384 registers follow. They
+//! are either dense (6 bits each, lowest bits first) or run-length encoded (module `sparse`).
 //!
-//! 14 bits of an element's hash select a register. The register holds the longest run of zeros seen in the other 50 bits,
-//! plus 1 (Flajolet, Fusy, Gandouet, Meunier, AofA 2007). Module `estimate` implements Ertl's estimator (arXiv:1702.01284).
+//! 14 bits of an element's hash select a register. The register holds the longest run of zeros seen in the
+//! other 50 bits, plus 1 (Flajolet, Fusy, Gandouet, Meunier, AofA 2007). Module `estimate` implements Ertl's
+//! estimator (arXiv:1702.01284).
 
 mod estimate;
 mod sparse;
@@ -202,7 +203,8 @@ pub fn make_dense(bytes: &mut Vec<u8>) -> Result<()> {
     Ok(())
 }
 
-/// Raises a register if it is lower, and returns whether it changed. This may convert a sparse HyperLogLog to dense.
+/// Raises a register if it is lower, and returns whether it changed. This may convert a sparse HyperLogLog to
+/// dense.
 pub fn raise(bytes: &mut Vec<u8>, update: RegisterUpdate, sparse_len_max: usize) -> Result<bool> {
     if !is_dense(bytes) {
         match sparse::raise(bytes, update, sparse_len_max)? {
@@ -238,7 +240,8 @@ fn dense_at(index: u16) -> usize {
     HEADER_LEN + usize::from(index) * 6 / 8
 }
 
-/// The 2 bytes that contain a register, and its bit offset in them. The second byte is 0 past the end of the string.
+/// The 2 bytes that contain a register, and its bit offset in them. The second byte is 0 past the end of the
+/// string.
 fn dense_word(bytes: &[u8], index: u16) -> (u16, u32) {
     let at = dense_at(index);
     let second = bytes.get(at + 1).copied().unwrap_or(0);

@@ -1,9 +1,11 @@
 //! The list type.
 //!
-//! A short list is packed into one allocation. A list that outgrows it is split into chunks and never converts back. The representation and
-//! the chunk boundaries depend on the history of the list, and clients cannot observe them (R11).
+//! A short list is packed into one allocation. A list that outgrows it is split into chunks and never
+//! converts back. The representation and the chunk boundaries depend on the history of the list, and clients
+//! cannot observe them (R11).
 //!
-//! `long` and `chunk` define the chunked representation, `edit` changes it in the middle, and `range` iterates.
+//! `long` and `chunk` define the chunked representation, `edit` changes it in the middle, and `range`
+//! iterates.
 
 mod chunk;
 mod edit;
@@ -23,7 +25,8 @@ use crate::{listpack::Text, number::parse_i64, packed::Packed};
 /// The maximum number of elements of a short list. It bounds the cost of a lookup.
 const SHORT_ELEMENTS_MAX: usize = 64;
 
-/// The approximate maximum size of a short list. It bounds the bytes that a change moves, or copies after a snapshot.
+/// The approximate maximum size of a short list. It bounds the bytes that a change moves, or copies after a
+/// snapshot.
 const SHORT_BYTES_MAX: usize = 512;
 
 const LAYOUT_LISTPACK: u8 = 0;
@@ -64,8 +67,8 @@ pub struct ListpackLimit {
 }
 
 impl ListpackLimit {
-    /// Parses the parameter. A positive number limits the element count, and the size to 8 KiB. -1 to -5 limit the size to 4, 8, 16, 32 or
-    /// 64 KiB.
+    /// Parses the parameter. A positive number limits the element count, and the size to 8 KiB. -1 to -5
+    /// limit the size to 4, 8, 16, 32 or 64 KiB.
     #[must_use]
     pub const fn new(list_max_listpack_size: i64) -> Self {
         let (bytes, elements) = match list_max_listpack_size {
@@ -225,8 +228,8 @@ impl List {
 
     /// Chooses the encoding before `elements` are added.
     ///
-    /// As in Redis, the decision uses their raw length, not their encoded length. Many small elements can therefore exceed the limit until
-    /// the next push.
+    /// As in Redis, the decision uses their raw length, not their encoded length. Many small elements can
+    /// therefore exceed the limit until the next push.
     pub fn encode_for_growth(&mut self, limit: ListpackLimit, elements: &[&[u8]]) {
         let bytes = self.listpack_total_bytes() + elements.iter().map(|element| element.len()).sum::<usize>();
         if bytes > limit.bytes || self.len() + elements.len() > limit.elements {
@@ -234,7 +237,8 @@ impl List {
         }
     }
 
-    /// Chooses the encoding after elements were removed. A quicklist becomes a listpack again only at half of the limit or less.
+    /// Chooses the encoding after elements were removed. A quicklist becomes a listpack again only at half of
+    /// the limit or less.
     pub fn encode_after_shrinking(&mut self, limit: ListpackLimit) {
         if self.shrinks(limit) {
             self.long_mut().quicklist = false;
@@ -258,7 +262,8 @@ impl List {
         HEADER_AND_END_BYTES + elements
     }
 
-    /// The number of listpacks that the elements would fill under `limit`, and their size in bytes. Both depend only on the contents.
+    /// The number of listpacks that the elements would fill under `limit`, and their size in bytes. Both
+    /// depend only on the contents.
     pub fn listpacks(&self, limit: ListpackLimit) -> (usize, usize) {
         let bytes = self.listpack_total_bytes();
         (bytes.div_ceil(limit.bytes).max(self.len().div_ceil(limit.elements)), bytes)
@@ -274,13 +279,15 @@ impl List {
         if self.is_quicklist() { "quicklist" } else { "listpack" }
     }
 
-    /// The encoding as a byte. It cannot be derived from the elements, so snapshots and digests include it (R11).
+    /// The encoding as a byte. It cannot be derived from the elements, so snapshots and digests include it
+    /// (R11).
     #[must_use]
     pub fn layout(&self) -> u8 {
         if self.is_quicklist() { LAYOUT_QUICKLIST } else { LAYOUT_LISTPACK }
     }
 
-    /// Sets the encoding of a restored list after all its elements are pushed. Returns false if `layout` is invalid.
+    /// Sets the encoding of a restored list after all its elements are pushed. Returns false if `layout` is
+    /// invalid.
     #[must_use]
     pub fn restore_layout(&mut self, layout: u8) -> bool {
         if layout == LAYOUT_QUICKLIST {

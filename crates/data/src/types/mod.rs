@@ -4,7 +4,8 @@
 //! - [`json`] documents.
 //! - Filters: [`bloom`] and [`cuckoo`], with their common parts in [`filter`], `pages` and `murmur`.
 //! - Quorate's own types: [`lock`] and the job [`queue`].
-//! - Shared parts: [`hashed`] (large sets and hashes), [`expirations`] (member TTLs) and [`sample`] (random picks).
+//! - Shared parts: [`hashed`] (large sets and hashes), [`expirations`] (member TTLs) and [`sample`] (random
+//!   picks).
 
 pub mod bloom;
 pub mod cuckoo;

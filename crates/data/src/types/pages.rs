@@ -1,7 +1,8 @@
 //! [`Pages`]: a copy-on-write byte array for scattered writes of single bytes.
 //!
-//! The pages are the leaves of a radix tree. Copying a path for each byte would cost too much while the history keeps every version. So,
-//! as in a buffer tree, each reference to a node has a small write buffer, and a shared node is copied only when that buffer is full.
+//! The pages are the leaves of a radix tree. Copying a path for each byte would cost too much while the
+//! history keeps every version. So, as in a buffer tree, each reference to a node has a small write buffer,
+//! and a shared node is copied only when that buffer is full.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ pub(super) const PAGE_BYTES: usize = 4080;
 const FANOUT: usize = 16;
 const BUFFERED_MAX: usize = 16;
 
-/// An array with a fixed length, from 1 byte to 4 GiB. A clone takes constant time. Access beyond the end panics.
+/// An array with a fixed length, from 1 byte to 4 GiB. A clone takes constant time. Access beyond the end
+/// panics.
 #[derive(Clone, Debug)]
 pub(crate) struct Pages {
     root: Subtree,

@@ -1,11 +1,12 @@
-//! Job queues. A worker claims a job for a visibility timeout, and the job is redelivered unless the worker acknowledges it.
+//! Job queues. A worker claims a job for a visibility timeout, and the job is redelivered unless the worker
+//! acknowledges it.
 //!
-//! Each claim has a fencing token. After its visibility timeout, a claim stays valid until another worker claims the job (R67). A job
-//! counts starts, not failures, so a job that crashes its workers also becomes a dead-letter job (R70). A job with CALL has no worker: the
-//! server executes its command.
+//! Each claim has a fencing token. After its visibility timeout, a claim stays valid until another worker
+//! claims the job (R67). A job counts starts, not failures, so a job that crashes its workers also becomes a
+//! dead-letter job (R70). A job with CALL has no worker: the server executes its command.
 //!
-//! A saga is a job with several steps. It remains a single job, whose task is the current step. If a step fails, the compensations of the
-//! steps that have started run in reverse order.
+//! A saga is a job with several steps. It remains a single job, whose task is the current step. If a step
+//! fails, the compensations of the steps that have started run in reverse order.
 //!
 //! | module | contents |
 //! |---|---|
@@ -83,7 +84,8 @@ pub use schedule::Schedule;
 pub struct QueueTime {
     /// The time of the log, in Unix milliseconds.
     pub ms: u64,
-    /// The end of the grace period after an outage. No claim expires before it, because workers could not acknowledge their jobs.
+    /// The end of the grace period after an outage. No claim expires before it, because workers could not
+    /// acknowledge their jobs.
     pub grace_ms: u64,
 }
 
@@ -107,7 +109,8 @@ pub struct Settings {
     pub group_limit: u64,
     /// The maximum number of waiting and claimed jobs.
     pub max_len: u64,
-    /// The number of dead-letter jobs kept for inspection. The same numbers of finished sagas and of results are kept.
+    /// The number of dead-letter jobs kept for inspection. The same numbers of finished sagas and of results
+    /// are kept.
     pub keep: u64,
     /// No job is claimed or executed.
     pub is_paused: bool,
@@ -180,9 +183,11 @@ pub struct Queue {
     finished_sagas: JobIndex,
     /// Completed jobs that are kept for their results, by end time.
     results: JobIndex,
-    /// The number of finished jobs that are kept only for their readers. They are in none of the three indexes above.
+    /// The number of finished jobs that are kept only for their readers. They are in none of the three
+    /// indexes above.
     retained: usize,
-    /// Pairs of a job number and the number of a job that has it among its [inputs](Details::inputs) and may still run.
+    /// Pairs of a job number and the number of a job that has it among its [inputs](Details::inputs) and may
+    /// still run.
     readers: JobIndex,
     /// Pairs of a job number and the number of a job that waits for it.
     dependents: JobIndex,
@@ -194,7 +199,8 @@ pub struct Queue {
     /// The numbers of paused jobs, by their user and the fingerprint of its permissions.
     paused: Tree<((u64, u64), u64)>,
     reserved: Reserved,
-    /// [`Behaviour::schedules_jobs_fairly`]. It is not stored: only changes depend on it, and [`Queue::set_level`] precedes them.
+    /// [`Behaviour::schedules_jobs_fairly`]. It is not stored: only changes depend on it, and
+    /// [`Queue::set_level`] precedes them.
     reserves_names: bool,
     /// [`Behaviour::supports_job_workflows`]. It is not stored either.
     cancels_schedules: bool,
@@ -317,7 +323,8 @@ impl Queue {
         ]
     }
 
-    /// Whether a saga is compensating and the current compensation has reached the attempt limit. It is still retried.
+    /// Whether a saga is compensating and the current compensation has reached the attempt limit. It is still
+    /// retried.
     #[must_use]
     pub fn is_stuck(&self, job: &Job) -> bool {
         job.is_compensating() && !job.is_finished() && u64::from(job.tries) >= self.settings.tries
@@ -329,7 +336,8 @@ impl Queue {
         self.waiting.get(0).map(|(due, _)| *due).filter(|due| *due <= now.ms)
     }
 
-    /// The next time at which the server must act: a job with CALL is due, or a WITHIN, a name reservation or a result expires.
+    /// The next time at which the server must act: a job with CALL is due, or a WITHIN, a name reservation or
+    /// a result expires.
     #[must_use]
     pub fn next_timer(&self, now: QueueTime) -> Option<u64> {
         let call = self.calls.get(0).map(|(due, _)| *due).filter(|_| !self.settings.is_paused);

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 
 use crate::random::Random;
 
-/// The maximum number of picks with repetition in one command. Redis continues until the client's output buffer is full.
+/// The maximum number of picks with repetition in one command. Redis continues until the client's output
+/// buffer is full.
 pub const REPEATED_PICKS_MAX: u64 = 1 << 24;
 
 /// If more than 1 in this many positions is chosen, selection sampling scans all of them.
 const SPARSE: usize = 16;
 
-/// Chooses `count` distinct positions in `0..len` uniformly at random, in ascending order. Returns all if `count >= len`.
+/// Chooses `count` distinct positions in `0..len` uniformly at random, in ascending order. Returns all if
+/// `count >= len`.
 pub fn sample(random: &mut Random, len: usize, count: usize) -> Vec<usize> {
     if count >= len {
         (0..len).collect()
@@ -23,7 +25,8 @@ pub fn sample(random: &mut Random, len: usize, count: usize) -> Vec<usize> {
     }
 }
 
-/// Selection sampling (Knuth, TAOCP 2, 3.4.2, algorithm S): one pass that picks each position with the required probability.
+/// Selection sampling (Knuth, TAOCP 2, 3.4.2, algorithm S): one pass that picks each position with the
+/// required probability.
 fn sample_by_selection(random: &mut Random, len: usize, count: usize) -> Vec<usize> {
     let mut chosen = Vec::with_capacity(count);
     for position in 0..len {
@@ -54,8 +57,8 @@ fn sample_by_tree(random: &mut Random, len: usize, count: usize) -> Vec<usize> {
 pub(crate) mod tests {
     use super::*;
 
-    /// A chi-square test that the counts come from a uniform distribution. The bound is 4 standard deviations above the mean, which a fair
-    /// draw exceeds in less than 0.1 % of tests. The seeds are fixed.
+    /// A chi-square test that the counts come from a uniform distribution. The bound is 4 standard deviations
+    /// above the mean, which a fair draw exceeds in less than 0.1 % of tests. The seeds are fixed.
     pub(crate) fn assert_fair(counts: &[u32]) {
         let freedom = (counts.len() - 1) as f64;
         let mean = counts.iter().map(|n| f64::from(*n)).sum::<f64>() / counts.len() as f64;

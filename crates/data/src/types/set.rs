@@ -1,8 +1,9 @@
 //! The set type.
 //!
-//! As in Redis, there are three encodings. A small set of integers is a sorted array (`ints`). Any other small set is packed and keeps its
-//! insertion order. A set that exceeds the thresholds is ordered by member hash, and does not convert back when single members are removed.
-//! OBJECT ENCODING exposes the encoding, so it is part of the state.
+//! As in Redis, there are three encodings. A small set of integers is a sorted array (`ints`). Any other
+//! small set is packed and keeps its insertion order. A set that exceeds the thresholds is ordered by member
+//! hash, and does not convert back when single members are removed. OBJECT ENCODING exposes the encoding, so
+//! it is part of the state.
 //!
 //! `algebra` has the set operations, and `builder` restores a set from a snapshot.
 
@@ -127,8 +128,8 @@ impl Default for Set {
 }
 
 impl Set {
-    /// Creates an empty set that is about to receive `members` members, starting with `first`. As in Redis, these two choose the encoding,
-    /// even if some members repeat.
+    /// Creates an empty set that is about to receive `members` members, starting with `first`. As in Redis,
+    /// these two choose the encoding, even if some members repeat.
     pub fn for_members(rules: &EncodingRules, first: &[u8], members: usize) -> Self {
         if parse_i64(first).is_some() && members <= rules.set_ints_max {
             Self::default()
@@ -139,8 +140,8 @@ impl Set {
         }
     }
 
-    /// Builds in one step what [`Self::for_members`] and [`Self::add`] would build. `None` unless the set is packed from the first member
-    /// on and all members are distinct.
+    /// Builds in one step what [`Self::for_members`] and [`Self::add`] would build. `None` unless the set is
+    /// packed from the first member on and all members are distinct.
     pub(crate) fn packed_of(rules: &EncodingRules, members: &[Text<'_>]) -> Option<Self> {
         let fits = parse_i64(members.first()?).is_none()
             && members.len() <= rules.set_entries_max
@@ -302,7 +303,8 @@ impl Set {
 
     /// Removes the members at these ascending positions. At least one member must remain.
     ///
-    /// As in Redis, a set that loses most of its members is rebuilt from the rest, and may return to a small encoding.
+    /// As in Redis, a set that loses most of its members is rebuilt from the rest, and may return to a small
+    /// encoding.
     pub fn remove_at(&mut self, rules: &EncodingRules, positions: &[usize]) {
         let stay = self.len() - positions.len();
         if stay * REBUILD_FACTOR <= positions.len()

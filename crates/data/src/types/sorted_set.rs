@@ -1,8 +1,8 @@
 //! The sorted set type.
 //!
-//! A small sorted set (`small`) packs alternating members and scores in order. A large one (`large`) is two trees: one ordered by (score,
-//! member) for ranks, and one ordered by (hash, member) for score lookups. The hash is keyed with the cluster's secret, so scan order and
-//! random picks depend only on the contents (R11).
+//! A small sorted set (`small`) packs alternating members and scores in order. A large one (`large`) is two
+//! trees: one ordered by (score, member) for ranks, and one ordered by (hash, member) for score lookups. The
+//! hash is keyed with the cluster's secret, so scan order and random picks depend only on the contents (R11).
 //!
 //! Scores are never NaN. -0 and 0 compare as equal. As in Redis, the small encoding stores -0 as 0.
 //!
@@ -76,8 +76,8 @@ pub fn compare(a: (f64, &[u8]), b: (f64, &[u8])) -> Ordering {
 }
 
 impl SortedSet {
-    /// Creates an empty sorted set that is about to receive `count` members, the first of length `first_len`. These two choose the initial
-    /// encoding.
+    /// Creates an empty sorted set that is about to receive `count` members, the first of length `first_len`.
+    /// These two choose the initial encoding.
     #[must_use]
     pub fn for_members(rules: &EncodingRules, count: usize, first_len: usize) -> Self {
         let mut set = Self::default();
@@ -166,7 +166,8 @@ impl SortedSet {
         }
     }
 
-    /// The number of leading members for which `is_before` is true. As for `partition_point`, it must be false for all others.
+    /// The number of leading members for which `is_before` is true. As for `partition_point`, it must be
+    /// false for all others.
     pub fn position(&self, is_before: impl Fn(&[u8], f64) -> bool) -> usize {
         match &self.0 {
             Repr::Small(small) => {
@@ -192,7 +193,8 @@ impl SortedSet {
         self.range(0..self.len(), false)
     }
 
-    /// Iterates in hash order over the members whose hash is at least `hash`, with their hashes. Empty for a small sorted set.
+    /// Iterates in hash order over the members whose hash is at least `hash`, with their hashes. Empty for a
+    /// small sorted set.
     pub fn iter_from_hash(&self, hash: u64) -> impl Iterator<Item = (u64, (&[u8], f64))> {
         let large = match &self.0 {
             Repr::Small(_) => None,
@@ -201,15 +203,16 @@ impl SortedSet {
         large.into_iter().flatten()
     }
 
-    /// Chooses the encoding before `count` members are added. As in Redis, a count above the threshold converts the set, even if the
-    /// members already exist.
+    /// Chooses the encoding before `count` members are added. As in Redis, a count above the threshold
+    /// converts the set, even if the members already exist.
     pub fn prepare_for(&mut self, rules: &EncodingRules, count: usize) {
         if count > rules.zset_entries_max {
             self.make_large(rules);
         }
     }
 
-    /// Calls `decide` with the current score of a member, and stores the score that it returns, if any. That must not be NaN.
+    /// Calls `decide` with the current score of a member, and stores the score that it returns, if any. That
+    /// must not be NaN.
     pub fn update(
         &mut self,
         rules: &EncodingRules,

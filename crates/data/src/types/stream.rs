@@ -1,10 +1,11 @@
 //! The stream type: entries in ID order, and their consumer groups.
 //!
-//! Entries are stored in nodes of a few dozen each. The nodes are in a [`Tree`], ordered by the ID of their first entry, except for the
-//! last node, which is still growing. Consumer groups keep their pending entries in trees too. A clone therefore takes constant time, and a
-//! later change copies one node.
+//! Entries are stored in nodes of a few dozen each. The nodes are in a [`Tree`], ordered by the ID of their
+//! first entry, except for the last node, which is still growing. Consumer groups keep their pending entries
+//! in trees too. A clone therefore takes constant time, and a later change copies one node.
 //!
-//! Approximate trimming exposes the node boundaries. They are therefore part of the state, and snapshots and digests contain whole nodes.
+//! Approximate trimming exposes the node boundaries. They are therefore part of the state, and snapshots and
+//! digests contain whole nodes.
 //!
 //! | module | contents |
 //! |---|---|
@@ -48,7 +49,8 @@ pub use idempotency::{IdempotencyIndex, IdempotencyRecord};
 /// The maximum total size of the fields and values of one entry, in bytes.
 pub const ENTRY_BYTES_MAX: usize = node::BYTES_MAX;
 
-/// Up to this many stream nodes, the size of Redis's radix tree is computed exactly. Beyond that it is extrapolated.
+/// Up to this many stream nodes, the size of Redis's radix tree is computed exactly. Beyond that it is
+/// extrapolated.
 const RADIX_KEYS_COUNTED_MAX: usize = 16_384;
 
 /// A stream value, including its consumer groups.
@@ -282,7 +284,8 @@ impl Stream {
         if i == self.sealed.len() {
             change(self.tail.as_mut().expect("a stream with nodes has a tail"));
         } else if let Some(mut node) = self.sealed.remove(i) {
-            // Remove and reinsert the node. Inner tree nodes may hold a second reference to it, which would force a copy.
+            // Remove and reinsert the node. Inner tree nodes may hold a second reference to it, which would
+            // force a copy.
             change(&mut node);
             self.sealed.insert(i, node);
         }
@@ -306,7 +309,8 @@ impl Stream {
         self.group_changes = GroupChanges::default();
     }
 
-    /// The version that WATCH compares, given the key's current `version`. It ignores changes that affected only consumer groups.
+    /// The version that WATCH compares, given the key's current `version`. It ignores changes that affected
+    /// only consumer groups.
     #[must_use]
     pub fn watched_version(&self, version: u64) -> u64 {
         if version == self.group_changes.after { self.group_changes.before } else { version }
@@ -391,8 +395,8 @@ fn find_group(groups: &Tree<Arc<Group>>, name: &[u8]) -> Result<usize, usize> {
     group::search(groups, |group| -> Ordering { group.name().cmp(name) })
 }
 
-/// Counts the nodes of the radix tree for these sorted, distinct keys, below their first `depth` bytes. Each branch, each compressed run
-/// between branches, and each leaf is one node.
+/// Counts the nodes of the radix tree for these sorted, distinct keys, below their first `depth` bytes. Each
+/// branch, each compressed run between branches, and each leaf is one node.
 fn radix_nodes(keys: &[[u8; 16]], depth: usize) -> usize {
     let [first, .., last] = keys else {
         return match keys {

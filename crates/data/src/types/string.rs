@@ -11,7 +11,8 @@ pub const STRING_BYTES_MAX: usize = 512 << 20;
 
 /// The maximum length that is stored inline, in bytes.
 const INLINE_BYTES_MAX: usize = 22;
-/// The maximum length that a clone copies, in bytes. The reference counts of a shared string would be a large part of its memory.
+/// The maximum length that a clone copies, in bytes. The reference counts of a shared string would be a large
+/// part of its memory.
 const OWNED_BYTES_MAX: usize = 256;
 /// Longest string that `OBJECT ENCODING` calls `embstr`, in bytes.
 const EMBSTR_BYTES_MAX: usize = 44;
@@ -19,7 +20,8 @@ const EMBSTR_BYTES_MAX: usize = 44;
 const SPARE_BYTES_MAX: usize = 1 << 20;
 /// The overhead of a shared string: the reference counts of the `Arc`, and allocator overhead.
 const SHARED_OVERHEAD_BYTES: usize = 16 + 8;
-/// The overhead of a growable string: the reference counts of the `Arc`, the `Vec`, and allocator overhead for two allocations.
+/// The overhead of a growable string: the reference counts of the `Arc`, the `Vec`, and allocator overhead
+/// for two allocations.
 const HEAP_OVERHEAD_BYTES: usize = 16 + 24 + 16;
 
 const LAYOUT_PLAIN: u8 = 0;
@@ -28,13 +30,14 @@ const LAYOUT_CHANGED: u8 = 2;
 
 /// A string value. It occupies 24 bytes, which hold an integer, up to 22 inline bytes, or a pointer.
 ///
-/// Clones share the bytes of a long string, so a snapshot costs nothing until it changes. The encoding that `OBJECT ENCODING` reports
-/// depends on the history of the value, so it is part of the state ([`Str::layout`]).
+/// Clones share the bytes of a long string, so a snapshot costs nothing until it changes. The encoding that
+/// `OBJECT ENCODING` reports depends on the history of the value, so it is part of the state
+/// ([`Str::layout`]).
 #[derive(Clone)]
 pub struct Str(Repr);
 
-/// Tracks whether a command such as APPEND has modified the string in place. Redis reports such strings as `raw` at any length, and also
-/// those that commands such as PFADD create.
+/// Tracks whether a command such as APPEND has modified the string in place. Redis reports such strings as
+/// `raw` at any length, and also those that commands such as PFADD create.
 #[derive(Clone)]
 enum Repr {
     /// Canonical text of a 64-bit integer.
@@ -117,8 +120,8 @@ impl Str {
         bytes.len() > INLINE_BYTES_MAX
     }
 
-    /// Overwrites the string without allocating, if it is unshared and has the same length as `bytes`. Returns whether it did. This is the
-    /// fast path for a key that is SET repeatedly.
+    /// Overwrites the string without allocating, if it is unshared and has the same length as `bytes`.
+    /// Returns whether it did. This is the fast path for a key that is SET repeatedly.
     pub fn overwrite(&mut self, bytes: &[u8]) -> bool {
         let old = match &mut self.0 {
             Repr::Owned(old) => Some(&mut **old),
@@ -206,7 +209,8 @@ impl Str {
         self.set_range(self.len(), suffix);
     }
 
-    /// Overwrites the bytes starting at `offset`. A gap between the old end and `offset` is filled with zeros.
+    /// Overwrites the bytes starting at `offset`. A gap between the old end and `offset` is filled with
+    /// zeros.
     pub fn set_range(&mut self, offset: usize, part: &[u8]) {
         let end = offset + part.len();
         self.bytes_mut(end)[offset..end].copy_from_slice(part);
@@ -228,7 +232,8 @@ impl Str {
         }
     }
 
-    /// Pads the string with zeros to at least `len_min` bytes and returns them for writing. Shared bytes are copied first.
+    /// Pads the string with zeros to at least `len_min` bytes and returns them for writing. Shared bytes are
+    /// copied first.
     ///
     /// From then on, `OBJECT ENCODING` reports `raw`.
     pub fn bytes_mut(&mut self, len_min: usize) -> &mut [u8] {
@@ -243,7 +248,8 @@ impl Str {
         }
     }
 
-    /// Converts the string to an unshared, modified one of `len` bytes. `len` must be at least the current length.
+    /// Converts the string to an unshared, modified one of `len` bytes. `len` must be at least the current
+    /// length.
     fn make_changeable(&mut self, len: usize) {
         if let Repr::Heap(bytes) = &mut self.0
             && let Some(bytes) = Arc::get_mut(bytes)
@@ -279,13 +285,15 @@ impl Str {
         }
     }
 
-    /// The part of [`Str::encoding`] that cannot be derived from the bytes. Snapshots and digests include it (R11).
+    /// The part of [`Str::encoding`] that cannot be derived from the bytes. Snapshots and digests include it
+    /// (R11).
     #[must_use]
     pub fn layout(&self) -> u8 {
         let changed = match &self.0 {
             Repr::Int(_) => return LAYOUT_INT,
             Repr::Inline(inline) => inline.is_changed(),
-            // Longer strings are `raw` anyway, so the flag would distinguish states that no client can tell apart.
+            // Longer strings are `raw` anyway, so the flag would distinguish states that no client can tell
+            // apart.
             Repr::Owned(_) | Repr::Shared(_) => false,
             Repr::Raw(_) => true,
             Repr::Heap(bytes) => bytes.len() <= EMBSTR_BYTES_MAX,

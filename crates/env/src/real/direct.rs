@@ -1,7 +1,8 @@
 //! Appends with direct I/O, which saves the kernel the allocation and the writeback of pages.
 //!
-//! A direct write covers whole blocks. It repeats the earlier bytes of its first block, as the writeback of that page would, and fills its
-//! last block with zeros. It is durable only after an fdatasync, like any other write.
+//! A direct write covers whole blocks. It repeats the earlier bytes of its first block, as the writeback of
+//! that page would, and fills its last block with zeros. It is durable only after an fdatasync, like any
+//! other write.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -42,7 +43,8 @@ impl DirectTail {
         fcntl_setfl(file, OFlags::empty())
     }
 
-    /// Writes `bufs` at `offset`. Returns false if an ordinary write must do that. `EINVAL` means that the file has no direct I/O.
+    /// Writes `bufs` at `offset`. Returns false if an ordinary write must do that. `EINVAL` means that the
+    /// file has no direct I/O.
     pub(super) fn append(&mut self, file: &OwnedFd, offset: u64, bufs: &[Bytes]) -> Result<bool, Errno> {
         let head = (offset % BLOCK_BYTES as u64) as usize;
         let (start, end) = (offset - head as u64, head + bufs.iter().map(Bytes::len).sum::<usize>());

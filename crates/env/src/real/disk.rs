@@ -20,13 +20,15 @@ use crate::disk::{Completion, Disk, LOCK_FILE, Op, Queue, Space};
 use crate::random::Random;
 use crate::real::RealRandom;
 
-/// The number of open files that a queue caches. The log writes to one segment at a time and prepares the next.
+/// The number of open files that a queue caches. The log writes to one segment at a time and prepares the
+/// next.
 const HANDLES_MAX: usize = 16;
 
 /// The most buffers that one pwritev(2) accepts on Linux.
 const IOV_MAX: usize = 1024;
 
-/// The largest write done on the caller's thread. A larger one would take longer than waking the writer thread.
+/// The largest write done on the caller's thread. A larger one would take longer than waking the writer
+/// thread.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// A write on the caller's thread that takes longer than this means that the disk is overloaded.
@@ -87,7 +89,8 @@ impl Disk for RealDisk {
     }
 
     fn spawn_read(&self, read: Box<dyn FnOnce() + Send>) {
-        // A commit may depend on this read, so it must not wait for an fsync. Nor may the log wait for a read that hangs.
+        // A commit may depend on this read, so it must not wait for an fsync. Nor may the log wait for a read
+        // that hangs.
         match self.snapshot.state.outstanding_ops.load(Ordering::Relaxed) {
             0 => self.snapshot.submit(Submission::call(read)),
             _ => read(),
@@ -116,7 +119,8 @@ impl Disk for RealDisk {
         let path = path.to_owned();
         let read = move || {
             let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
-            // The kernel drops the clean pages that lie wholly within the range. Without read-ahead, it caches no others.
+            // The kernel drops the clean pages that lie wholly within the range. Without read-ahead, it
+            // caches no others.
             let _ = rustix::fs::fadvise(&file, offset, NonZeroU64::new(len as u64), Advice::DontNeed);
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);
             Ok(read_at(&file, offset, len)?.into())
@@ -277,7 +281,8 @@ impl Drop for Writer {
     fn drop(&mut self) {
         self.submissions = None;
         let Some(thread) = self.thread.take() else { return };
-        // The last reference to a disk may be dropped in one of its completions, and a thread cannot join itself.
+        // The last reference to a disk may be dropped in one of its completions, and a thread cannot join
+        // itself.
         if thread.thread().id() != thread::current().id() {
             let _ended = thread.join();
         }
@@ -493,8 +498,8 @@ fn parent(path: &Path) -> &Path {
     }
 }
 
-/// The inode number and creation time of a file. File systems that renumber inodes on each mount (FUSE) report no creation time, which
-/// yields `None`.
+/// The inode number and creation time of a file. File systems that renumber inodes on each mount (FUSE)
+/// report no creation time, which yields `None`.
 fn file_fingerprint(path: &Path) -> Option<String> {
     let metadata = fs::metadata(path).ok()?;
     let created = metadata.created().ok()?.duration_since(UNIX_EPOCH).ok()?;
@@ -531,8 +536,8 @@ fn already_locked_error(dir: &Path, lock: &OwnedFd) -> io::Error {
     )
 }
 
-/// The environment variable that names a file to read the boot ID from, instead of the kernel's. `quorate torture` uses it to signal a
-/// simulated power loss without a reboot.
+/// The environment variable that names a file to read the boot ID from, instead of the kernel's.
+/// `quorate torture` uses it to signal a simulated power loss without a reboot.
 pub const BOOT_ID_FILE: &str = "QUORATE_BOOT_ID_FILE";
 
 /// If the boot ID is unreadable, every start counts as a reboot, which is the safe assumption (R8).

@@ -1,4 +1,5 @@
-//! Frees the space of deleted files gradually. A file system that frees a gigabyte at once stalls every fsync for hundreds of milliseconds.
+//! Frees the space of deleted files gradually. A file system that frees a gigabyte at once stalls every fsync
+//! for hundreds of milliseconds.
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -10,10 +11,11 @@ use rustix::fs::{Mode, OFlags, fstat, fstatvfs, ftruncate};
 
 use crate::clock::Instant;
 
-/// The bytes freed per step. After each step the thread sleeps for twice as long as the step took.
-/// An fsync may wait for several steps, and a disk that discards freed blocks needs about 2 ms for each megabyte.
+/// The bytes freed per step. After each step the thread sleeps for twice as long as the step took. An fsync
+/// may wait for several steps, and a disk that discards freed blocks needs about 2 ms for each megabyte.
 const STEP_BYTES: u64 = 1 << 20;
-/// A file with less than this after its first step is freed at once, so that small files do not fill the queue.
+/// A file with less than this after its first step is freed at once, so that small files do not fill the
+/// queue.
 const QUEUED_BYTES_MIN: u64 = 3 << 20;
 /// The length of the queue. Further files are freed at once.
 const FILES_MAX: usize = 32;
@@ -74,8 +76,8 @@ pub(super) fn remove(path: &Path) -> rustix::io::Result<()> {
     Ok(())
 }
 
-/// The length to truncate the file to next, or `None` to just close it. A file with another hard link, as in a hard-linked copy of the data
-/// directory, is never truncated.
+/// The length to truncate the file to next, or `None` to just close it. A file with another hard link, as in
+/// a hard-linked copy of the data directory, is never truncated.
 fn next_length(file: &OwnedFd) -> Option<u64> {
     fstatvfs(file).ok().filter(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= FREE_BYTES_MIN)?;
     u64::try_from(fstat(file).ok().filter(|stat| stat.st_nlink == 0)?.st_size).ok()?.checked_sub(STEP_BYTES)

@@ -26,7 +26,8 @@ pub use io_threads::{RESTLESS, RealIoThreads};
 pub use net::{RealNetwork, bound_socket, listen_on};
 pub use random::RealRandom;
 
-/// Returns the operating system's disk, network and randomness. Fails if the disk's writer threads cannot be started.
+/// Returns the operating system's disk, network and randomness. Fails if the disk's writer threads cannot be
+/// started.
 pub fn env() -> io::Result<Env> {
     Ok(Env {
         disk: Arc::new(RealDisk::new()?),

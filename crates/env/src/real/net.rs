@@ -101,8 +101,8 @@ fn listen(addr: SocketAddr, options: ListenOptions) -> io::Result<RealListener> 
     Ok(RealListener { listener: bound_socket(addr, false)?.listen(options.backlog)?, options })
 }
 
-/// Returns a socket bound to `addr` that is not yet listening. Without `ipv6_only`, `[::]` also accepts IPv4 if the system is configured
-/// that way.
+/// Returns a socket bound to `addr` that is not yet listening. Without `ipv6_only`, `[::]` also accepts IPv4
+/// if the system is configured that way.
 pub fn bound_socket(addr: SocketAddr, ipv6_only: bool) -> io::Result<TcpSocket> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // Lets a restarted node bind its port while old connections are still in TIME_WAIT.
@@ -125,7 +125,8 @@ async fn connect(addr: &str, keepalive: Keepalive) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Converts an IPv4-mapped IPv6 address to IPv4, so that loopback checks and per-address limits see the same address on every socket.
+/// Converts an IPv4-mapped IPv6 address to IPv4, so that loopback checks and per-address limits see the same
+/// address on every socket.
 fn canonical_addr(from: SocketAddr) -> SocketAddr {
     match from.ip().to_canonical() {
         ip if ip == from.ip() => from,

@@ -7,7 +7,8 @@ use crate::random::Random;
 /// This many seeds share a system call.
 const SEEDS_PER_CALL: usize = 32;
 
-/// The kernel's CSPRNG, suitable for secrets. Each number costs a system call (about 1 µs), which is fine for identities and jitter.
+/// The kernel's CSPRNG, suitable for secrets. Each number costs a system call (about 1 µs), which is fine for
+/// identities and jitter.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealRandom;
 

@@ -1,4 +1,5 @@
-//! Upper bounds of the work and the memory of commands that read or build whole values. Each is named in the record of its commands.
+//! Upper bounds of the work and the memory of commands that read or build whole values. Each is named in the
+//! record of its commands.
 //!
 //! An estimate that needs the options of its command is next to the handler.
 
@@ -98,8 +99,8 @@ pub(crate) fn intersection_count(inputs: &Inputs<'_>) -> Charge {
     Charge::of_steps(intersection(&inputs.sources()).1)
 }
 
-/// The work that an intersection has really done. The first miss ends the `lookups` of a member, and a LIMIT ends all. It has built a
-/// result of `kept` members, for `kept_steps` each.
+/// The work that an intersection has really done. The first miss ends the `lookups` of a member, and a LIMIT
+/// ends all. It has built a result of `kept` members, for `kept_steps` each.
 pub(crate) fn intersection_work(
     sources: impl Iterator<Item = Size>,
     lookups: usize,
@@ -154,8 +155,8 @@ fn string_edit(inputs: &Inputs<'_>, len: u64) -> Charge {
     }
     let old_len = inputs.size(inputs.args[1]).bytes;
     let stored = len.saturating_sub(old_len);
-    // An occasional edit copies the string, and each pays a share of that. The limit is half of the free memory, so this refuses only a
-    // copy that would not fit.
+    // An occasional edit copies the string, and each pays a share of that. The limit is half of the free
+    // memory, so this refuses only a copy that would not fit.
     let copy_steps = (old_len / (8 * BYTES_PER_STEP)).min(256);
     Charge { steps: stored / BYTES_PER_STEP + copy_steps, stored, temporary: old_len / 2 }
 }
@@ -192,7 +193,8 @@ pub(crate) fn bitop(inputs: &Inputs<'_>) -> Charge {
     Charge { steps, stored: len, temporary }
 }
 
-/// LCS fills a table with one cell for each pair of bytes, and keeps one bit of each. The handler refuses a larger table.
+/// LCS fills a table with one cell for each pair of bytes, and keeps one bit of each. The handler refuses a
+/// larger table.
 pub(crate) fn lcs(inputs: &Inputs<'_>) -> Charge {
     let a = inputs.size(inputs.args[1]).bytes;
     let b = inputs.size(inputs.args[2]).bytes;
@@ -203,7 +205,8 @@ pub(crate) fn lcs(inputs: &Inputs<'_>) -> Charge {
     Charge { steps: cells / 4, stored: 0, temporary: cells / 8 + 4 * b + 24 * a.min(b) }
 }
 
-/// PFCOUNT, PFMERGE and PFDEBUG visit all registers of each key. The cache of PFCOUNT differs between nodes, so it plays no part.
+/// PFCOUNT, PFMERGE and PFDEBUG visit all registers of each key. The cache of PFCOUNT differs between nodes,
+/// so it plays no part.
 pub(crate) fn hyperloglogs(inputs: &Inputs<'_>) -> Charge {
     const REGISTERS_STEPS: u64 = 1500;
     const DENSE_BYTES: u64 = 12 << 10;
@@ -232,7 +235,8 @@ pub(crate) fn encoding_steps(size: Size) -> u64 {
     (size.elements + 1) * 2 * SORT_STEPS + size.bytes / 2
 }
 
-/// DUMP and the DEBUG commands that encode a whole value. Their buffer doubles as it grows, and the reply copies it.
+/// DUMP and the DEBUG commands that encode a whole value. Their buffer doubles as it grows, and the reply
+/// copies it.
 pub(crate) fn encoding(inputs: &Inputs<'_>) -> Charge {
     let size = all_values(inputs);
     Charge {
@@ -258,7 +262,8 @@ pub(crate) fn copy(inputs: &Inputs<'_>) -> Charge {
     Charge { steps: size.elements * SORT_STEPS + size.bytes / 4, stored: size.memory, temporary }
 }
 
-/// XREADGROUP with CLAIM may index the pending entries by their delivery time. The handler charges the entries that it delivers.
+/// XREADGROUP with CLAIM may index the pending entries by their delivery time. The handler charges the
+/// entries that it delivers.
 pub(crate) fn group_read(inputs: &Inputs<'_>) -> Charge {
     const INDEX_ENTRY_BYTES: u64 = 48;
     if !inputs.args.iter().any(|arg| arg.eq_ignore_ascii_case(b"claim")) {
@@ -280,14 +285,16 @@ pub(crate) fn key_names(inputs: &Inputs<'_>) -> Charge {
 /// The work of visiting the WATCH versions of one database.
 const WATCH_VERSIONS_STEPS: u64 = 8000;
 
-/// The work of a flush apart from freeing the keys, for which their commands have paid. It wakes all blocked clients.
+/// The work of a flush apart from freeing the keys, for which their commands have paid. It wakes all blocked
+/// clients.
 pub(crate) fn flush_steps(keyspace: &Keyspace, databases: Range<usize>) -> u64 {
     let of_database =
         |db: usize| if keyspace.databases[db].table.is_empty() { 0 } else { WATCH_VERSIONS_STEPS };
     databases.map(|db| SORT_STEPS + of_database(db)).sum::<u64>() + keyspace.blocked.len() as u64 * SORT_STEPS
 }
 
-/// SWAPDB merges the WATCH versions, wakes the blocked clients, and moves the captures and the timer of each queue.
+/// SWAPDB merges the WATCH versions, wakes the blocked clients, and moves the captures and the timer of each
+/// queue.
 pub(crate) fn swap(inputs: &Inputs<'_>) -> Charge {
     /// The number of queues is not replicated state, so each key counts as one, up to this number.
     const QUEUES_MAX: u64 = 1 << 20;
@@ -314,8 +321,9 @@ pub(crate) fn may_search_compact(command: &Command) -> bool {
     matches!(command.group, Group::Hash | Group::Set | Group::SortedSet | Group::Geo)
 }
 
-/// The further work of looking up each argument in a hash, a set or a sorted set whose compact encoding has no index. The parameters allow
-/// such an encoding for any number of members, so one command could otherwise take quadratic time.
+/// The further work of looking up each argument in a hash, a set or a sorted set whose compact encoding has
+/// no index. The parameters allow such an encoding for any number of members, so one command could otherwise
+/// take quadratic time.
 #[inline(never)]
 pub(crate) fn compact_search_steps(inputs: &Inputs<'_>) -> u64 {
     /// One step compares two members. A command may look up each member twice.
@@ -349,13 +357,15 @@ pub(crate) fn compact_search_steps(inputs: &Inputs<'_>) -> u64 {
         Some(value) if value.encoding() != "listpack" => return 0,
         value => value.map_or(0, |value| value.member_count() as u64),
     };
-    // A write also searches the members that it has added, on average half of them. Most members take two words.
+    // A write also searches the members that it has added, on average half of them. Most members take two
+    // words.
     let adds_many = members_max > ADDED_MEMBERS_FREE && inputs.command.flags.contains(Flags::DENYOOM);
     let added = if adds_many { (lookups / 2).min(members_max as u64) } else { 0 };
     (2 * lookups * members + added * added / 2) / MEMBERS_PER_STEP
 }
 
-/// The work of parsing and adding these numbers with extended precision. Only a long number or a large exponent needs big integers.
+/// The work of parsing and adding these numbers with extended precision. Only a long number or a large
+/// exponent needs big integers.
 pub(crate) fn float_steps(texts: &[&[u8]]) -> u64 {
     const BIG_INTEGER_STEPS: u64 = 20_000;
     let has_large_exponent = |text: &[u8]| {

@@ -24,7 +24,8 @@ struct Bucket {
     command: &'static Command,
 }
 
-/// The bytes of a name that its fingerprint does not identify. It identifies up to 16 letters, in either case.
+/// The bytes of a name that its fingerprint does not identify. It identifies up to 16 letters, in either
+/// case.
 #[derive(Clone, Copy)]
 enum Symbols {
     None,
@@ -93,7 +94,8 @@ pub fn control_of(name: &[u8]) -> Control {
     lookup(name).map_or(Control::None, |command| command.control)
 }
 
-/// A command that only Quorate itself writes to the log. [`lookup`] and [`resolve`], which handle client input, cannot return one.
+/// A command that only Quorate itself writes to the log. [`lookup`] and [`resolve`], which handle client
+/// input, cannot return one.
 #[derive(Clone, Copy, Debug)]
 pub struct Internal(&'static Command);
 
@@ -135,7 +137,8 @@ pub(crate) fn resolve_at(level: &Behaviour, args: &[&[u8]]) -> Result<&'static C
     }
 }
 
-/// The error for a line whose command is [not known](Command::is_known_at) at a cluster version, whatever its arguments are.
+/// The error for a line whose command is [not known](Command::is_known_at) at a cluster version, whatever its
+/// arguments are.
 #[cold]
 #[must_use]
 pub fn unknown_at(level: &Behaviour, args: &[&[u8]]) -> Option<CommandError> {
@@ -167,8 +170,8 @@ fn check_level(
     })
 }
 
-/// Like [`resolve_at`], for a read by the node itself, which may be internal. A client's command has passed [`resolve`] before it gets
-/// here.
+/// Like [`resolve_at`], for a read by the node itself, which may be internal. A client's command has passed
+/// [`resolve`] before it gets here.
 pub(crate) fn resolve_read(args: &[&[u8]], level: &Behaviour) -> Result<&'static Command, CommandError> {
     resolve_at(level, args).or_else(|error| {
         let internal = args.first().and_then(|name| lookup_internal(name)).ok_or(error)?;

@@ -1,7 +1,7 @@
 //! Commands: their definitions, their handlers, and their execution.
 //!
-//! Each command is one [`Command`] record in the [`table`]. The arity check, routing, the ACL, the replies of `COMMAND`, the reference and
-//! the translation of writes are all derived from it.
+//! Each command is one [`Command`] record in the [`table`]. The arity check, routing, the ACL, the replies of
+//! `COMMAND`, the reference and the translation of writes are all derived from it.
 //!
 //! | subject | modules |
 //! |---|---|

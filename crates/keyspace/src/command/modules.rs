@@ -1,4 +1,5 @@
-//! The Redis modules whose commands are built in, and those that are absent. Clients detect features by module.
+//! The Redis modules whose commands are built in, and those that are absent. Clients detect features by
+//! module.
 
 use quorate_data::{error::CommandError, level::Behaviour};
 
@@ -56,8 +57,8 @@ const ABSENT: [(&str, &str); 6] = [
     ),
     (
         "arrays",
-        "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring \
-         arscan arseek arset",
+        "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset \
+         arnext arop arring arscan arseek arset",
     ),
 ];
 /// The absent commands of the search module, without `ft.`, after what their error adds.
@@ -68,15 +69,15 @@ const ABSENT_FROM_SEARCH: [(&str, &str); 5] = [
     (": use FT.SEARCH or FT.AGGREGATE with KNN", "hybrid"),
     (
         "",
-        "aliaslist debug dictadd dictdel dictdump explain explaincli profile spellcheck sugadd sugdel sugget suglen synadd syndump \
-         synupdate",
+        "aliaslist debug dictadd dictdel dictdump explain explaincli profile spellcheck sugadd sugdel sugget \
+         suglen synadd syndump synupdate",
     ),
 ];
 /// No module has a command with a longer name.
 const NAME_BYTES_MAX: usize = 32;
 
-/// The error that a client gets for a command of an absent feature. If the whole module is absent, it begins like that of any unknown
-/// command, which libraries test for.
+/// The error that a client gets for a command of an absent feature. If the whole module is absent, it begins
+/// like that of any unknown command, which libraries test for.
 #[must_use]
 pub fn absent_feature(name: &[u8]) -> Option<CommandError> {
     let name = str::from_utf8(Some(name).filter(|name| name.len() <= NAME_BYTES_MAX)?).ok()?;

@@ -1,5 +1,5 @@
-//! Routing: which keys and shards a command line needs, and whether this shard can execute it now. A key may belong to another shard, or be
-//! locked by a cross-shard transaction.
+//! Routing: which keys and shards a command line needs, and whether this shard can execute it now. A key may
+//! belong to another shard, or be locked by a cross-shard transaction.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -130,8 +130,8 @@ impl Keyspace {
             || command.is_write() && self.is_capture_locked()
     }
 
-    /// Whether a command that runs with rollback enabled must be rolled back and rerouted, because it needs locked keys or other shards. If
-    /// so, marks the execution as rerouted.
+    /// Whether a command that runs with rollback enabled must be rolled back and rerouted, because it needs
+    /// locked keys or other shards. If so, marks the execution as rerouted.
     pub(crate) fn must_reroute(&self, command: &Command, args: &[&[u8]]) -> bool {
         if self.undoes_all_keys() {
             return false;
@@ -160,7 +160,8 @@ impl Keyspace {
         })
     }
 
-    /// Whether a command needs other shards. Its gateway node may have routed it by an outdated slot map (R44).
+    /// Whether a command needs other shards. Its gateway node may have routed it by an outdated slot map
+    /// (R44).
     pub(crate) fn needs_other_shards(&self, command: &Command, args: &[&[u8]]) -> bool {
         let Some(slot_map) = self.slot_map() else { return false };
         match slot_map.shard_set(command, args) {
@@ -175,7 +176,8 @@ impl Keyspace {
         }
     }
 
-    /// Handles a script that this shard does not have. Shard 0 has all scripts, so any other shard reroutes the command to a workspace.
+    /// Handles a script that this shard does not have. Shard 0 has all scripts, so any other shard reroutes
+    /// the command to a workspace.
     pub(crate) fn reroute_for_script(&mut self) {
         self.abort_speculation();
         if self.shard() != 0 {

@@ -28,12 +28,15 @@ use crate::state::storage::key::KnownHash;
 use crate::state::storage::table::GROUP;
 use crate::state::transactions::txn_locks::TxnId;
 
-/// After a leader change, claimed jobs stay with their workers for as long as the log made no progress, up to this limit.
+/// After a leader change, claimed jobs stay with their workers for as long as the log made no progress, up to
+/// this limit.
 const LONGEST_GRACE_MS: u64 = 10_000;
-/// A leader that keeps its term through an outage marks its entries instead. Each extends the grace period by this much.
+/// A leader that keeps its term through an outage marks its entries instead. Each extends the grace period by
+/// this much.
 const GRACE_STEP_MS: u64 = 250;
 
-/// Refuses a whole transaction that has an invalid fencing token. The next two errors also refuse all of its commands.
+/// Refuses a whole transaction that has an invalid fencing token. The next two errors also refuse all of its
+/// commands.
 const EXEC_NO_CLAIM: CommandError = CommandError::fixed(
     "EXECABORT Transaction discarded because of: NOCLAIM a token in it is not valid, or not any more",
 );
@@ -46,24 +49,24 @@ const EXEC_OOM: CommandError = CommandError::fixed(
 
 /// The callbacks of the node that applies an entry: they receive replies, and run between commands.
 ///
-/// Every method has a default that does nothing, for replicas that are not the gateway node of the entry. `n` is the position of the
-/// command in the batch, from 0.
+/// Every method has a default that does nothing, for replicas that are not the gateway node of the entry. `n`
+/// is the position of the command in the batch, from 0.
 pub trait Host {
-    /// Calls `run` with the reply buffer of command `n`. For a transaction this happens several times, and the outputs are concatenated in
-    /// order.
+    /// Calls `run` with the reply buffer of command `n`. For a transaction this happens several times, and
+    /// the outputs are concatenated in order.
     fn reply(&mut self, n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         let _ = n;
         run(&mut Reply::discard());
     }
 
-    /// Called before command `n`, and at the end with the number of commands. Reads that are ordered between two commands run here, at the
-    /// entry's time (R1).
+    /// Called before command `n`, and at the end with the number of commands. Reads that are ordered between
+    /// two commands run here, at the entry's time (R1).
     fn before(&mut self, n: usize, keyspace: &Keyspace) {
         let _ = (n, keyspace);
     }
 
-    /// Executes step `number` of transaction `n`, which only the session on the gateway node can execute. Appends exactly one reply to that
-    /// of command `n`.
+    /// Executes step `number` of transaction `n`, which only the session on the gateway node can execute.
+    /// Appends exactly one reply to that of command `n`.
     fn local(&mut self, n: usize, number: u64) {
         let _ = (n, number);
     }
@@ -73,38 +76,43 @@ pub trait Host {
         let _ = (n, client, timeout_ms);
     }
 
-    /// Calls `run` exactly once with the reply buffer of a blocked command. If `run` returns false, it has written nothing and the command
-    /// stays blocked.
+    /// Calls `run` exactly once with the reply buffer of a blocked command. If `run` returns false, it has
+    /// written nothing and the command stays blocked.
     fn reply_to_blocked(&mut self, client: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
         let _ = client;
         run(&mut Reply::discard());
     }
 
-    /// Calls `run` exactly once with the reply buffer of the next command that a transaction has prepared under a shared lock.
+    /// Calls `run` exactly once with the reply buffer of the next command that a transaction has prepared
+    /// under a shared lock.
     fn reply_to_prepared(&mut self, tid: TxnId, run: &mut dyn FnMut(&mut Reply<'_>)) {
         let _ = tid;
         run(&mut Reply::discard());
     }
 
-    /// Data is ready for a blocked client. If the client is connected to this node, the node must propose `\0fetch` (R57).
+    /// Data is ready for a blocked client. If the client is connected to this node, the node must propose
+    /// `\0fetch` (R57).
     fn fetch_needed(&mut self, client: BlockedId) {
         let _ = client;
     }
 
     /// Called instead of `reply`: element `n` was not executed, because it or an element that it
-    /// [follows](crate::batch::BatchBuilder::follow) needs a locked key. The gateway node must resend it, in order.
+    /// [follows](crate::batch::BatchBuilder::follow) needs a locked key. The gateway node must resend it, in
+    /// order.
     fn lock_conflict(&mut self, n: usize, element: &Element<'_>) {
         let _ = (n, element);
     }
 
-    /// Element `n` was not executed, because it needs another shard, an undeclared key that is locked, or a shared lock. It must run as a cross-shard
-    /// transaction. `reply` may have been called for it, but its output was rolled back.
+    /// Element `n` was not executed, because it needs another shard, an undeclared key that is locked, or a
+    /// shared lock. It must run as a cross-shard transaction. `reply` may have been called for it, but its
+    /// output was rolled back.
     fn rerouted(&mut self, n: usize, element: &Element<'_>) {
         let _ = (n, element);
     }
 
-    /// Worker threads are about to execute `count` commands, starting with command `n`. Returns the reply format of each, or `None` for a
-    /// command whose reply is discarded. If the formats are unknown, the commands are executed serially.
+    /// Worker threads are about to execute `count` commands, starting with command `n`. Returns the reply
+    /// format of each, or `None` for a command whose reply is discarded. If the formats are unknown, the
+    /// commands are executed serially.
     fn begin_parallel(&mut self, n: usize, count: usize) -> Option<Vec<Option<ReplyFormat>>> {
         let _ = (n, count);
         None
@@ -161,16 +169,16 @@ pub enum Outcome {
     OutOfSequence,
     /// The entry is damaged. Elements before the damage took effect, identically on every replica.
     Damaged,
-    /// The entry comes from newer software. **Not applied, and the index has not advanced**: this node must stop until
-    /// it is upgraded.
+    /// The entry comes from newer software. **Not applied, and the index has not advanced**: this node must
+    /// stop until it is upgraded.
     Unsupported,
 }
 
 impl Keyspace {
     /// Applies the entry at `index`, which a leader of `entry_term` appended.
     ///
-    /// The log time advances to the entry's time, unless it is already later. Expired keys are reclaimed, and then the commands run in
-    /// order. A skipped batch still advances the index and the time.
+    /// The log time advances to the entry's time, unless it is already later. Expired keys are reclaimed, and
+    /// then the commands run in order. A skipped batch still advances the index and the time.
     ///
     /// # Panics
     /// If `index` is not greater than the last applied index.
@@ -178,7 +186,8 @@ impl Keyspace {
         self.apply_with(index, entry_term, payload, host, None)
     }
 
-    /// Like [`Self::apply`], with the same result. With `workers`, commands on different keys are executed in parallel.
+    /// Like [`Self::apply`], with the same result. With `workers`, commands on different keys are executed in
+    /// parallel.
     ///
     /// # Panics
     /// If `index` is not greater than the last applied index.
@@ -222,7 +231,8 @@ impl Keyspace {
         let mut applied =
             Applied { outcome: self.admit(&header, entry_term), header, commands: 0, changed: false };
         let mut replies = 0;
-        // Unblock the clients of the gateway node's earlier starts, and serve those whose keys have just expired.
+        // Unblock the clients of the gateway node's earlier starts, and serve those whose keys have just
+        // expired.
         let gateway = (!applied.skipped()).then_some((header.gateway_node, header.gateway_start));
         self.serve_blocked(&unblock::ElementContext { n: 0, seed: header.seed, gateway }, &mut replies, host);
         let mut run = Progress {
@@ -287,8 +297,8 @@ impl Keyspace {
         applied
     }
 
-    /// The fast path, for a single shard without locks. Returns the number of elements executed. It stops early if that condition may have
-    /// changed.
+    /// The fast path, for a single shard without locks. Returns the number of elements executed. It stops
+    /// early if that condition may have changed.
     fn apply_fast(
         &mut self,
         elements: &[Element<'_>],
@@ -431,14 +441,14 @@ impl Keyspace {
                 } else {
                     stood_still_ms.min(LONGEST_GRACE_MS)
                 };
-            // A later leader never shortens the grace period. Timers rely on that: one set under a longer period would fire late, except on
-            // a replica that recomputes it from a snapshot (R11).
+            // A later leader never shortens the grace period. Timers rely on that: one set under a longer
+            // period would fire late, except on a replica that recomputes it from a snapshot (R11).
             self.meta.grace_ms = self.meta.grace_ms.max(grace_ms);
         }
     }
 
-    /// Checks that this is the next batch of its gateway node, and that it was appended in the term it was sent for (R15). If so, records
-    /// it.
+    /// Checks that this is the next batch of its gateway node, and that it was appended in the term it was
+    /// sent for (R15). If so, records it.
     fn admit(&mut self, header: &Header, entry_term: u64) -> Outcome {
         if header.term != entry_term && !is_injected(Bug::OldTermAccepted) {
             return Outcome::WrongTerm;
@@ -655,7 +665,8 @@ impl Keyspace {
         if let Some(error) = self.refuses_transaction(lines, watches.iter().map(|watch| watch.key)) {
             return replies.write(host, |reply| reply.reject(Some(exec), CallContext::Client, &error));
         }
-        // Fencing tokens are checked before the first step, so that no effect happens without a valid claim (R63).
+        // Fencing tokens are checked before the first step, so that no effect happens without a valid claim
+        // (R63).
         let mut atomicity = Atomicity::default();
         let mut forecast = Forecast::default();
         let lacks_claim = |step: &Step<'_>| {
@@ -694,7 +705,8 @@ impl Keyspace {
         }
     }
 
-    /// Executes the steps of a transaction, and writes the reply to EXEC. It stops at a step that exceeds a limit.
+    /// Executes the steps of a transaction, and writes the reply to EXEC. It stops at a step that exceeds a
+    /// limit.
     pub(super) fn run_steps(
         &mut self,
         steps: &[Step<'_>],
@@ -734,7 +746,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Adds an entry to the running digest: its payload, its effects, its replies and the resulting counters (R10).
+    /// Adds an entry to the running digest: its payload, its effects, its replies and the resulting counters
+    /// (R10).
     fn extend_digest(&mut self, payload: &[u8], replies: u64) {
         let keys: usize = self.databases.iter().map(|database| database.table.len()).sum();
         let effects = self.take_effects();
@@ -748,7 +761,8 @@ impl Keyspace {
     }
 }
 
-/// Appends the hash of an element's reply to that of the replies before it. If those have the hash 0, the result is `reply`.
+/// Appends the hash of an element's reply to that of the replies before it. If those have the hash 0, the
+/// result is `reply`.
 pub(super) fn chain_replies(before: u64, reply: u64) -> u64 {
     before.rotate_left(23).wrapping_mul(0x9fb2_1c65_1e98_df25) ^ reply
 }

@@ -1,7 +1,7 @@
 //! Transactions that have no effect if one of their commands fails.
 //!
-//! Replies and session steps cannot be taken back, so the commands first run as a dry run under an undo log. Apply is deterministic, so the
-//! real run has the same results.
+//! Replies and session steps cannot be taken back, so the commands first run as a dry run under an undo log.
+//! Apply is deterministic, so the real run has the same results.
 
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};

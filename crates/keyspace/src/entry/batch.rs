@@ -1,6 +1,7 @@
 //! The payload of a log entry: a batch of commands, with the time and the random seed for their execution.
 //!
-//! A fixed-size header, which the leader completes in place, is followed by elements up to the end of the payload:
+//! A fixed-size header, which the leader completes in place, is followed by elements up to the end of the
+//! payload:
 //!
 //! ```text
 //! header       format u8, semantics u16, time_ms u64, seed u64, term u64,
@@ -14,10 +15,11 @@
 //!              steps, (0 command | 1 number of a session's command) × steps
 //! ```
 //!
-//! `semantics` is the cluster version, with four flags in its top bits. Bit 15: the leader was short of memory when it proposed the batch.
-//! Bit 14: the cluster had too few voters for writes. Bit 13: the batch must be fsynced before it commits. Bit 12, from cluster version 8:
-//! the log is in or just after an outage. From cluster version 9 on, the top byte of `time_ms` is a [`MemoryStamp`].
-//! Integers in the header are little-endian; all others are LEB128.
+//! `semantics` is the cluster version, with four flags in its top bits. Bit 15: the leader was short of
+//! memory when it proposed the batch. Bit 14: the cluster had too few voters for writes. Bit 13: the batch
+//! must be fsynced before it commits. Bit 12, from cluster version 8: the log is in or just after an outage.
+//! From cluster version 9 on, the top byte of `time_ms` is a [`MemoryStamp`]. Integers in the header are
+//! little-endian; all others are LEB128.
 
 use quorate_data::level;
 use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_array, take_varint};
@@ -31,11 +33,13 @@ use crate::state::storage::table::GROUP;
 /// The version of this format.
 pub const FORMAT: u8 = 1;
 
-/// From this epoch on, a gateway node knows that there are several shards, and marks the commands that follow each other. A shard with a
-/// slot map skips batches of earlier epochs, because a lock could reject one command of a connection but not the next (R40).
+/// From this epoch on, a gateway node knows that there are several shards, and marks the commands that follow
+/// each other. A shard with a slot map skips batches of earlier epochs, because a lock could reject one
+/// command of a connection but not the next (R40).
 pub const SHARDED_EPOCH: u32 = 1 << 31;
 
-/// The newest [cluster version](level) that this binary supports. Members agree on a version before it is used (R12).
+/// The newest [cluster version](level) that this binary supports. Members agree on a version before it is
+/// used (R12).
 pub const SEMANTICS: u16 = level::NEWEST;
 
 /// The size of the header in bytes.
@@ -47,7 +51,8 @@ pub type Args<'a> = SmallVec<&'a [u8], 8>;
 /// The header of a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Header {
-    /// The [cluster version](level) of the sender. A value above that of the state raises the state's version.
+    /// The [cluster version](level) of the sender. A value above that of the state raises the state's
+    /// version.
     pub semantics: u16,
     /// The leader's clock, in milliseconds since 1970.
     pub time_ms: u64,
@@ -63,12 +68,14 @@ pub struct Header {
     pub gateway_epoch: u32,
     /// The sequence number of the batch, from 1.
     pub gateway_seq: u64,
-    /// The leader is above `maxmemory` and has nothing to evict: commands that may need memory are refused (R12).
+    /// The leader is above `maxmemory` and has nothing to evict: commands that may need memory are refused
+    /// (R12).
     pub memory_short: bool,
-    /// There are fewer voters besides the leader than `min-replicas-to-write` requires. Scripts without declared flags run, but may not
-    /// write.
+    /// There are fewer voters besides the leader than `min-replicas-to-write` requires. Scripts without
+    /// declared flags run, but may not write.
     pub few_replicas: bool,
-    /// The batch is fsynced before it commits, in every durability mode, because it is part of a two-phase commit (R35).
+    /// The batch is fsynced before it commits, in every durability mode, because it is part of a two-phase
+    /// commit (R35).
     pub synced: bool,
     /// The leader lacks its quorum, or has just regained it. Claims of jobs do not expire (R67).
     pub in_outage: bool,
@@ -223,7 +230,8 @@ pub enum Step<'a> {
         /// Name and arguments.
         args: Args<'a>,
     },
-    /// A command that only the session on the gateway node executes, identified by the number that the session gave it.
+    /// A command that only the session on the gateway node executes, identified by the number that the
+    /// session gave it.
     Local(u64),
 }
 
@@ -274,8 +282,9 @@ impl BatchBuilder {
         self.next_number()
     }
 
-    /// Starts a command that is added incrementally: call [`BatchBuilder::open_arg`] `count` times, each followed by the
-    /// [bytes](BatchBuilder::arg_part) of the argument. Nothing else may be added until it is complete.
+    /// Starts a command that is added incrementally: call [`BatchBuilder::open_arg`] `count` times, each
+    /// followed by the [bytes](BatchBuilder::arg_part) of the argument. Nothing else may be added until it is
+    /// complete.
     pub fn open_command(&mut self, user: u64, db: usize, count: usize) {
         self.put_kind(ELEMENT_COMMAND, user);
         put_varint(&mut self.payload, db as u64);
@@ -308,8 +317,9 @@ impl BatchBuilder {
         self.commands - 1
     }
 
-    /// Starts a transaction of this user that is added incrementally: first the given number of [watches](BatchBuilder::watch), then
-    /// [`BatchBuilder::open_steps`]. Nothing else may be added until it is complete.
+    /// Starts a transaction of this user that is added incrementally: first the given number of
+    /// [watches](BatchBuilder::watch), then [`BatchBuilder::open_steps`]. Nothing else may be added until it
+    /// is complete.
     pub fn open_transaction(&mut self, user: u64, watches: usize) {
         self.put_kind(ELEMENT_TRANSACTION, user);
         put_varint(&mut self.payload, watches as u64);
@@ -383,8 +393,8 @@ impl BatchBuilder {
         self.commands = 0;
     }
 
-    /// Marks the element at offset `at` as following the previous one: both come from one connection, and if the first is rejected, so is
-    /// the second. `at` is the [length](Self::len) before the element was added.
+    /// Marks the element at offset `at` as following the previous one: both come from one connection, and if
+    /// the first is rejected, so is the second. `at` is the [length](Self::len) before the element was added.
     pub fn follow(&mut self, at: usize) {
         self.payload[at] |= ELEMENT_FOLLOWS;
     }

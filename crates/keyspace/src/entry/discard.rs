@@ -1,6 +1,7 @@
 //! Describes the requests of an entry, and leaves out those that the operator discards.
 //!
-//! A discard is no part of the log and has no cluster version. The replicas agree on it beforehand, and replace the entry with a snapshot.
+//! A discard is no part of the log and has no cluster version. The replicas agree on it beforehand, and
+//! replace the entry with a snapshot.
 
 use std::sync::Arc;
 
@@ -79,7 +80,8 @@ pub struct ReducedEntry {
     pub removed: Vec<u8>,
 }
 
-/// Removes the elements at these positions, from 0. `None` if the entry is damaged, or if one of them is not discardable.
+/// Removes the elements at these positions, from 0. `None` if the entry is damaged, or if one of them is not
+/// discardable.
 #[must_use]
 pub fn without_elements(payload: &[u8], positions: &[usize]) -> Option<ReducedEntry> {
     let (header, mut reader) = BatchReader::new(payload).ok()?;
@@ -109,7 +111,8 @@ impl Keyspace {
         self.request_observer.get_or_insert_with(observer);
     }
 
-    /// Announces an indirect request. The caller must call [`Self::end_indirect`] after it, whatever its fate.
+    /// Announces an indirect request. The caller must call [`Self::end_indirect`] after it, whatever its
+    /// fate.
     pub(super) fn begin_indirect(
         &self,
         kind: RequestKind,

@@ -1,9 +1,10 @@
 //! Serving blocked clients only through their own gateway node (R57).
 //!
-//! An element that is popped for a dead client is lost. An entry cannot know which nodes are alive, since it may be applied long after it
-//! was written. The entries of a gateway node therefore serve only its own clients. Data for a client of another node stays in the key
-//! until that node has applied the entry and proposed `\0fetch`. A dead node fetches nothing, so after a delay the other nodes fetch the
-//! data for their own clients ([`Keyspace::overdue_fetches`]).
+//! An element that is popped for a dead client is lost. An entry cannot know which nodes are alive, since it
+//! may be applied long after it was written. The entries of a gateway node therefore serve only its own
+//! clients. Data for a client of another node stays in the key until that node has applied the entry and
+//! proposed `\0fetch`. A dead node fetches nothing, so after a delay the other nodes fetch the data for their
+//! own clients ([`Keyspace::overdue_fetches`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,8 @@ use crate::command::{group_of, qpop_group};
 use crate::state::keyspace::Keyspace;
 use crate::state::patterns::blocked_clients::{BlockedClient, BlockedId, BlockedOn};
 
-/// The most clients of a key that are notified at a time. The next ones are notified after these have fetched.
+/// The most clients of a key that are notified at a time. The next ones are notified after these have
+/// fetched.
 const NOTIFIED_MAX: usize = 128;
 
 /// What an entry does with a client that is blocked on a key with data.
@@ -116,8 +118,9 @@ impl SetAside {
 }
 
 impl Keyspace {
-    /// The blocked clients of these (node, start) pairs whose keys still have data that was set aside before the previous call. The node
-    /// fetches it for them, because the gateway nodes of earlier clients are dead or too slow.
+    /// The blocked clients of these (node, start) pairs whose keys still have data that was set aside before
+    /// the previous call. The node fetches it for them, because the gateway nodes of earlier clients are dead
+    /// or too slow.
     pub fn overdue_fetches(&mut self, gateways: &[(u64, u64)]) -> Vec<BlockedId> {
         let mut found = Vec::new();
         let left = self.blocked.take_unfetched();
@@ -144,7 +147,8 @@ impl Keyspace {
         found
     }
 
-    /// Marks the keys of a client as ready again, because the data set aside for it may now serve later clients.
+    /// Marks the keys of a client as ready again, because the data set aside for it may now serve later
+    /// clients.
     pub(crate) fn wake_next(&mut self, client: &BlockedClient) {
         for key in &client.args[client.keys.clone()] {
             self.blocked.signal(client.db, key, false);

@@ -1,8 +1,10 @@
-//! Cluster version 8: applies `maxmemory` within an entry. Later versions use the [budget](crate::state::requests::budget) instead.
+//! Cluster version 8: applies `maxmemory` within an entry. Later versions use the
+//! [budget](crate::state::requests::budget) instead.
 //!
-//! The leader checks its memory between entries. That suffices for commands that store their arguments, because an entry has a limited
-//! size. A short command such as ZUNIONSTORE can store any amount. Once the values that such commands of one entry have written exceed
-//! `maxmemory` by themselves, memory is short for the rest of the entry. The sizes depend only on the contents (R204).
+//! The leader checks its memory between entries. That suffices for commands that store their arguments,
+//! because an entry has a limited size. A short command such as ZUNIONSTORE can store any amount. Once the
+//! values that such commands of one entry have written exceed `maxmemory` by themselves, memory is short for
+//! the rest of the entry. The sizes depend only on the contents (R204).
 
 use std::collections::BTreeMap;
 
@@ -19,7 +21,8 @@ const LIMIT_BYTES_MIN: usize = 64 << 20;
 const VALUE_BYTES_MIN: usize = 4 << 10;
 /// The least memory of a member of a large set, hash or sorted set.
 const MEMBER_BYTES: usize = 32;
-/// The most fields of a new value whose lengths are added up. RENAME sets a value of any size in constant time.
+/// The most fields of a new value whose lengths are added up. RENAME sets a value of any size in constant
+/// time.
 const FIELDS_MAX: usize = 1 << 12;
 
 /// The large values that the current entry has written.
@@ -36,8 +39,8 @@ pub(crate) fn may_store_much(args: &[&[u8]]) -> bool {
         && unwrap_once(args).first().is_some_and(|name| has_props(name, Props::STORES_MUCH))
 }
 
-/// The size of a value, extrapolated from `fields_max` of its fields. With all of them, it is a lower bound of its memory. A
-/// document or a filter counts with its logical size.
+/// The size of a value, extrapolated from `fields_max` of its fields. With all of them, it is a lower bound
+/// of its memory. A document or a filter counts with its logical size.
 fn content_bytes(value: &Value, fields_max: usize) -> usize {
     let contents = match (value, value.parts()) {
         (Value::Stream(_) | Value::Queue(_), _) => 0,
@@ -76,7 +79,8 @@ impl Keyspace {
         }
     }
 
-    /// Executes a job. Also returns whether the jobs of this entry have reached the limit. The others then wait for the next entry.
+    /// Executes a job. Also returns whether the jobs of this entry have reached the limit. The others then
+    /// wait for the next entry.
     pub(super) fn with_growth<T>(
         &mut self,
         growth: &mut Growth,

@@ -1,8 +1,9 @@
-//! Elements that cannot run in this shard, or not now: they need a key that a cross-shard transaction has locked, or a key of another
-//! shard.
+//! Elements that cannot run in this shard, or not now: they need a key that a cross-shard transaction has
+//! locked, or a key of another shard.
 //!
-//! Most are rejected before they start, based on the keys that they name. The keys of a script are not known in advance, so a script that
-//! accesses such a key is rolled back as a whole (R37). In both cases the element has no effect, and its gateway node resends it.
+//! Most are rejected before they start, based on the keys that they name. The keys of a script are not known
+//! in advance, so a script that accesses such a key is rolled back as a whole (R37). In both cases the
+//! element has no effect, and its gateway node resends it.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -68,8 +69,8 @@ impl Keyspace {
         self.has_txn_locks() && self.disposition_of(element) == Disposition::Conflict
     }
 
-    /// Whether a command that conflicts only needs to be ordered behind shared locks. Its gateway node then takes a shared lock too, so
-    /// that hot keys need not be drained of them (R132).
+    /// Whether a command that conflicts only needs to be ordered behind shared locks. Its gateway node then
+    /// takes a shared lock too, so that hot keys need not be drained of them (R132).
     pub(super) fn may_join_shared_locks(&self, element: &Element<'_>) -> bool {
         let is_shared = |key| self.txn_locks.shared_holders(key).next().is_some();
         element.keys().any(is_shared)
@@ -85,7 +86,8 @@ impl Keyspace {
         self.disposition_of(&Element::Command { user: 0, follows: false, db: 0, args: args.into() })
     }
 
-    /// Executes an element under an undo log, and returns the hash of the replies. Returns `None` if it was rolled back for rerouting.
+    /// Executes an element under an undo log, and returns the hash of the replies. Returns `None` if it was
+    /// rolled back for rerouting.
     pub(super) fn apply_or_rollback(
         &mut self,
         n: usize,

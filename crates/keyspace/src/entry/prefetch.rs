@@ -1,8 +1,9 @@
 //! Prefetching the records that upcoming commands will need.
 //!
-//! A lookup is a chain of dependent memory reads: segment, entry, record, bytes. If the table does not fit in the CPU cache, small commands
-//! spend most of their time on these misses. Taking each step for many keys at once overlaps the misses (group prefetching; Chen, Ailamaki,
-//! Gibbons, Mowry, ICDE 2004). Prefetching has no effect on state or replies.
+//! A lookup is a chain of dependent memory reads: segment, entry, record, bytes. If the table does not fit in
+//! the CPU cache, small commands spend most of their time on these misses. Taking each step for many keys at
+//! once overlaps the misses (group prefetching; Chen, Ailamaki, Gibbons, Mowry, ICDE 2004). Prefetching has
+//! no effect on state or replies.
 
 use std::hint::black_box;
 
@@ -28,7 +29,8 @@ impl Keyspace {
         }
     }
 
-    /// The same for keys that may be about to be created. For a missing key, it loads the memory that the insertion will change.
+    /// The same for keys that may be about to be created. For a missing key, it loads the memory that the
+    /// insertion will change.
     pub(crate) fn prefetch_for_insert<'a>(&self, keys: impl Iterator<Item = KeyName<'a>>) {
         let hashes: SmallVec<_, GROUP> =
             self.worth_prefetching(keys).map(|(db, key)| (&self.databases[db], self.hash(key))).collect();
@@ -39,8 +41,8 @@ impl Keyspace {
         black_box(new.iter().fold(0, |sum, (db, hash)| sum ^ db.watch_versions.last(*hash)));
     }
 
-    /// The hashes of at most [`GROUP`] keys of one command, which is about to use all of them. Prefetches their records and, if the command
-    /// `inserts`, what the insertion of a missing key will change.
+    /// The hashes of at most [`GROUP`] keys of one command, which is about to use all of them. Prefetches
+    /// their records and, if the command `inserts`, what the insertion of a missing key will change.
     pub(crate) fn hash_and_prefetch<'a>(
         &self,
         db: usize,
@@ -81,8 +83,8 @@ impl Keyspace {
         }
     }
 
-    /// Prefetches the first key of each command, and returns these keys' hashes by element. For a command without keys, the work is wasted
-    /// but harmless.
+    /// Prefetches the first key of each command, and returns these keys' hashes by element. For a command
+    /// without keys, the work is wasted but harmless.
     pub(crate) fn prefetch_elements(&self, elements: &[Element<'_>]) -> [KnownHash; GROUP] {
         let mut hashes = [KnownHash::default(); GROUP];
         // A workspace would record an argument that is not a key in its access set.

@@ -1,4 +1,5 @@
-//! The commands that pipelines prepare under shared locks: their validation, and their execution once log 0 has committed them (R130).
+//! The commands that pipelines prepare under shared locks: their validation, and their execution once log 0
+//! has committed them (R130).
 
 use quorate_data::random::Random;
 use smallvec::SmallVec;
@@ -38,8 +39,8 @@ impl Keyspace {
         Some(keys)
     }
 
-    /// Runs the scheduled transactions that are still prepared here, and releases their locks. Takes and returns the running hash of the
-    /// replies.
+    /// Runs the scheduled transactions that are still prepared here, and releases their locks. Takes and
+    /// returns the running hash of the replies.
     pub(crate) fn run_prepared(&mut self, seed: u64, mut replies: u64, host: &mut dyn Host) -> u64 {
         for tid in std::mem::take(&mut self.txn_locks.scheduled) {
             let Some(prepared) = self.txn_locks.by_tid.get(&tid).and_then(|lock| lock.prepared.clone())

@@ -1,4 +1,5 @@
-//! Executes transactions and scripts that cannot write outside the log (R4). Whatever this module declines, apply can execute.
+//! Executes transactions and scripts that cannot write outside the log (R4). Whatever this module declines,
+//! apply can execute.
 
 use quorate_data::random::Random;
 use quorate_data::value::Value;
@@ -75,9 +76,9 @@ impl Keyspace {
         agrees && !self.has_txn_locks() && !self.is_metadata_only() || is_injected(Bug::RunIgnoresLock)
     }
 
-    /// Executes a script or a transaction at the leader's time `now_ms`, and returns what it has logged. With `None`, the caller must
-    /// discard the reply and send the element through the log: it may write, or depends on a key that is locked, is elsewhere, or has
-    /// expired since the last entry (R2).
+    /// Executes a script or a transaction at the leader's time `now_ms`, and returns what it has logged. With
+    /// `None`, the caller must discard the reply and send the element through the log: it may write, or
+    /// depends on a key that is locked, is elsewhere, or has expired since the last entry (R2).
     pub fn read_element(
         &self,
         element: &Element<'_>,
@@ -105,8 +106,8 @@ impl Keyspace {
         Some(lines.take())
     }
 
-    /// An estimate of the bytes that a read returns from one of its keys. Of a collection, a fast command returns only
-    /// numbers, or the hash fields that it names.
+    /// An estimate of the bytes that a read returns from one of its keys. Of a collection, a fast command
+    /// returns only numbers, or the hash fields that it names.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "only sessions call it, and apply does not")]
     pub fn reply_estimate(&self, db: usize, key: &[u8], command: &Command, args: &[&[u8]]) -> usize {
@@ -140,8 +141,8 @@ fn with_reply<T: Default>(host: &mut dyn Host, mut write: impl FnMut(&mut Reply<
 }
 
 impl Reader<'_> {
-    /// The command of a line that may run. Apply produces the errors. Expiry is checked ahead, so that the statistics rarely count a
-    /// command twice.
+    /// The command of a line that may run. Apply produces the errors. Expiry is checked ahead, so that the
+    /// statistics rarely count a command twice.
     fn admit(self, route: Route, args: &[&[u8]]) -> Option<&'static Command> {
         let Self { keyspace, user, db, now_ms, .. } = self;
         let command = command::resolve_logged(args, keyspace.level()).ok()?;

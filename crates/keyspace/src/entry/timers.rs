@@ -66,7 +66,8 @@ impl Keyspace {
         }
     }
 
-    /// The statistics at `now_ms` of the next queues after `cursor`, which it advances. The cursor is `None` at the start and at the end.
+    /// The statistics at `now_ms` of the next queues after `cursor`, which it advances. The cursor is `None`
+    /// at the start and at the end.
     pub fn next_queues(&self, cursor: &mut Option<(usize, Box<[u8]>)>, now_ms: u64) -> Vec<QueueStats> {
         let now = QueueTime { ms: now_ms.max(self.time_ms()), grace_ms: 0 };
         let figures = |(db, key): &DbKey| {
@@ -216,7 +217,8 @@ impl Keyspace {
         }
         let now = self.queue_time();
         self.timers.resume(now.ms);
-        // The timers cannot be relied on here: a replica that was restored under the lock has none in the past.
+        // The timers cannot be relied on here: a replica that was restored under the lock has none in the
+        // past.
         for (db, key) in self.blocked.keys_with_timers() {
             let is_ready = match self.live(db, self.hash(&key), &key).map(|record| &record.value) {
                 Some(Value::Queue(queue)) => queue.available(None, now) > 0,
@@ -233,8 +235,9 @@ impl Keyspace {
         }
     }
 
-    /// Fires the timers that the steps of a cross-shard transaction have skipped. The steps can advance the time of the shard in the middle
-    /// of an entry, and they can end the change data capture whose locked stream had stopped all timers.
+    /// Fires the timers that the steps of a cross-shard transaction have skipped. The steps can advance the
+    /// time of the shard in the middle of an entry, and they can end the change data capture whose locked
+    /// stream had stopped all timers.
     pub(crate) fn fire_skipped_timers(&mut self, before: QueueTime, was_suspended: bool) {
         if !self.keeps_timers() || self.timers_suspended() {
             return;

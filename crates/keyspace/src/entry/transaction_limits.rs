@@ -58,7 +58,8 @@ type Outcome = Result<(), Exceeded>;
 type Seeds<'a> = &'a dyn Fn(usize) -> u64;
 
 impl Keyspace {
-    /// Executes the steps of a transaction, and writes the reply to EXEC. After an error nothing has changed, and nothing is written.
+    /// Executes the steps of a transaction, and writes the reply to EXEC. After an error nothing has changed,
+    /// and nothing is written.
     pub(super) fn run_within_limits(
         &mut self,
         steps: &[Step<'_>],

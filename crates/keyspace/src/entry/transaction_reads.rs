@@ -15,7 +15,8 @@ impl Keyspace {
         matches!(command.handler, Handler::Read(_) | Handler::Connection(_)).then_some(command)
     }
 
-    /// Reserves memory for the replies to these steps, each with its seed, up to the first that is not a read. Returns their number.
+    /// Reserves memory for the replies to these steps, each with its seed, up to the first that is not a
+    /// read. Returns their number.
     #[cold]
     pub(super) fn reserve_for_reads<'s, 'a: 's>(
         &mut self,

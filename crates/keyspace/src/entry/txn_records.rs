@@ -1,4 +1,5 @@
-//! Parses the two-phase commit commands in an entry, for recovery code that replays the logs of all shards side by side.
+//! Parses the two-phase commit commands in an entry, for recovery code that replays the logs of all shards
+//! side by side.
 
 use quorate_data::number::parse_i64;
 
@@ -14,9 +15,11 @@ use crate::state::transactions::txn_locks::TxnId;
 pub enum TxnRecord<'a> {
     /// `\0hold`, `\0join` or `\0share`: the prepare phase, which acquires locks.
     Prepare,
-    /// `\0verdict`: the commit at the coordinator shard, with the commit time, its own writes and those of the participants.
+    /// `\0verdict`: the commit at the coordinator shard, with the commit time, its own writes and those of
+    /// the participants.
     Commit(u64, &'a [u8], ParticipantWrites<'a>),
-    /// `\0order`: the commit of prepared commands at log 0, with the time of the last lock and the logs that have commands.
+    /// `\0order`: the commit of prepared commands at log 0, with the time of the last lock and the logs that
+    /// have commands.
     Order(u64, Vec<u64>),
     /// `\0part`: the commit at a participant, with the commit time and its writes.
     ParticipantCommit(u64, &'a [u8]),
@@ -54,8 +57,8 @@ impl<'a> TxnRecord<'a> {
 }
 
 impl Keyspace {
-    /// The transaction records in an entry that is not applied yet. Empty if the entry is certain to be skipped (R15). `is_next` means that
-    /// it is the next entry to apply.
+    /// The transaction records in an entry that is not applied yet. Empty if the entry is certain to be
+    /// skipped (R15). `is_next` means that it is the next entry to apply.
     #[must_use]
     pub fn txn_records<'a>(
         &self,
@@ -90,14 +93,16 @@ impl Keyspace {
         self.txn_locks.by_tid.get(&tid).filter(|lock| lock.prepared.is_some()).map(|lock| lock.since_ms)
     }
 
-    /// Whether a transaction has locked all keys that these writes name. It may acquire its locks in several rounds.
+    /// Whether a transaction has locked all keys that these writes name. It may acquire its locks in several
+    /// rounds.
     #[must_use]
     pub fn is_locked_for(&self, tid: TxnId, steps: &[u8]) -> bool {
         let Some(lock) = self.txn_locks.by_tid.get(&tid) else { return false };
         lock.scope.whole || self.keys_in(steps).iter().all(|key| lock.scope.covers(key))
     }
 
-    /// The keys that a transaction has locked here, and those that its commit record here writes in other shards.
+    /// The keys that a transaction has locked here, and those that its commit record here writes in other
+    /// shards.
     #[must_use]
     pub fn keys_of_txn(&self, tid: TxnId) -> Vec<Vec<u8>> {
         let locked =

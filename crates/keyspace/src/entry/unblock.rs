@@ -54,7 +54,8 @@ impl Keyspace {
         self.blocked.len()
     }
 
-    /// The number of keys with blocked clients, and how many of them also unblock a client when they are deleted.
+    /// The number of keys with blocked clients, and how many of them also unblock a client when they are
+    /// deleted.
     #[must_use]
     pub fn blocking_key_counts(&self) -> (usize, usize) {
         self.blocked.key_counts()
@@ -79,8 +80,8 @@ impl Keyspace {
         self.blocked.of_start(node, start).collect()
     }
 
-    /// Whether an earlier start of a gateway node has left blocked clients. They are disconnected, and the first batch of the new start
-    /// drops them.
+    /// Whether an earlier start of a gateway node has left blocked clients. They are disconnected, and the
+    /// first batch of the new start drops them.
     #[must_use]
     pub fn has_blocked_before(&self, node: u64, start: u64) -> bool {
         self.blocked.before_start(node, start).next().is_some()
@@ -92,7 +93,8 @@ impl Keyspace {
         self.blocked.gateways()
     }
 
-    /// For a client that is blocked on keys of several shards: if this key may serve it, a version that changes whenever the key does.
+    /// For a client that is blocked on keys of several shards: if this key may serve it, a version that
+    /// changes whenever the key does.
     #[must_use]
     pub fn may_serve(&self, db: usize, key: &[u8], kind: BlockedOn) -> Option<u64> {
         let database = self.databases.get(db)?;
@@ -101,7 +103,8 @@ impl Keyspace {
         serves.then(|| record.map_or(0, |record| record.version().max(database.swapped_version)))
     }
 
-    /// Removes the blocked commands that need other shards after a slot migration. They get no reply; their gateway nodes resend them.
+    /// Removes the blocked commands that need other shards after a slot migration. They get no reply; their
+    /// gateway nodes resend them.
     pub(crate) fn displace_blocked(&mut self) {
         let all: Vec<_> = self.blocked.iter().map(|(number, client)| (number, Arc::clone(client))).collect();
         for (number, client) in all {
@@ -116,7 +119,8 @@ impl Keyspace {
         }
     }
 
-    /// Takes the commands that slot migrations have removed since the last call, each as a payload of its own.
+    /// Takes the commands that slot migrations have removed since the last call, each as a payload of its
+    /// own.
     pub fn take_displaced(&mut self) -> Vec<(BlockedId, Vec<u8>)> {
         std::mem::take(&mut self.displaced)
     }
@@ -131,7 +135,8 @@ impl Keyspace {
         let number = self.blocked.push(client);
         self.record_effect(Effect::Block, db, number);
 
-        // The handler cannot refuse it: XREADGROUP has already created its consumer, and a retry must keep its place.
+        // The handler cannot refuse it: XREADGROUP has already created its consumer, and a retry must keep
+        // its place.
         if !self.has_room_for_blocked(bytes) {
             self.unblock(id, UnblockReason::OutOfMemory);
         }
@@ -153,8 +158,9 @@ impl Keyspace {
         self.blocked.fetch(id)
     }
 
-    /// Replies to the unblocked clients, and retries those whose keys are ready. Keys are served in the order in which they became ready,
-    /// and the clients of a key in arrival order. Serving a client may make more keys ready.
+    /// Replies to the unblocked clients, and retries those whose keys are ready. Keys are served in the order
+    /// in which they became ready, and the clients of a key in arrival order. Serving a client may make more
+    /// keys ready.
     pub(crate) fn serve_blocked(&mut self, element: &ElementContext, replies: &mut u64, host: &mut dyn Host) {
         let mut tried = 0;
         while self.blocked.has_work() {
@@ -171,7 +177,8 @@ impl Keyspace {
         }
     }
 
-    /// Serves the clients in QWAIT. They consume nothing, so one check per entry suffices, however many commands have changed their queue.
+    /// Serves the clients in QWAIT. They consume nothing, so one check per entry suffices, however many
+    /// commands have changed their queue.
     pub(crate) fn serve_outcomes(&mut self, replies: &mut u64, host: &mut dyn Host) {
         while let Some((db, key)) = self.blocked.take_awaited() {
             let (queue, level) = (self.queue(db, &key), self.level());
@@ -247,7 +254,8 @@ impl Keyspace {
         }
     }
 
-    /// Whether a client must stay blocked because it needs a locked key. It is checked again at the next lock release.
+    /// Whether a client must stay blocked because it needs a locked key. It is checked again at the next lock
+    /// release.
     fn skip_if_locked(&mut self, number: u64, client: &BlockedClient) -> bool {
         if self.txn_locks.is_empty() || !self.conflicts_with_lock(&line_of(client)) {
             return false;
@@ -314,7 +322,8 @@ impl Keyspace {
         self.end_indirect();
         self.retried = None;
         if waits_on {
-            // A read that finds nothing still updates its consumer in the stream, but that cannot serve any client.
+            // A read that finds nothing still updates its consumer in the stream, but that cannot serve any
+            // client.
             self.blocked.truncate_ready(ready);
         } else {
             self.remove_blocked(number);

@@ -14,9 +14,10 @@ use crate::entry::growth::may_store_much;
 use crate::{Reply, SlotMap, may_share_locks};
 
 /// The lines whose arguments change an answer.
-const FORMS: &str = "set k v GET, set k v IFEQ x, set k v IFTOKEN 1, delex k IFEQ x, bitfield k SET u8 0 1, sort k BY w*, sort_ro k GET w*, \
-    zadd k CH 1 m, zadd k GT 1 m, zadd k NX INCR 1 m, once 1 1, once 1 1 eval x 0, once 1 1 auth p, acl dryrun u auth p, \
-    command getkeys auth p, quorate at 1 auth p, hello 3 AUTH u p, migrate h 1 k 0 1 AUTH p AUTH2 u p COPY";
+const FORMS: &str = "set k v GET, set k v IFEQ x, set k v IFTOKEN 1, delex k IFEQ x, bitfield k SET u8 0 1, \
+     sort k BY w*, sort_ro k GET w*, zadd k CH 1 m, zadd k GT 1 m, zadd k NX INCR 1 m, once 1 1, once 1 1 \
+     eval x 0, once 1 1 auth p, acl dryrun u auth p, command getkeys auth p, quorate at 1 auth p, hello 3 \
+     AUTH u p, migrate h 1 k 0 1 AUTH p AUTH2 u p COPY";
 
 /// A hash of `COMMAND INFO` and `COMMAND DOCS` at each cluster version up to `newest`.
 fn introspection(command: &Command, newest: u16) -> u64 {

@@ -1,7 +1,8 @@
 //! Leaves out the jobs and stream entries of a write that the replay skips.
 //!
-//! The net change of a queue or a stream comes later in the file than its writes. So a skipped write puts the numbers of its additions into
-//! a set at the target. The net change, and the work that has consumed an addition, check that set.
+//! The net change of a queue or a stream comes later in the file than its writes. So a skipped write puts the
+//! numbers of its additions into a set at the target. The net change, and the work that has consumed an
+//! addition, check that set.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,8 @@ use crate::state::timelines::footprint::{Footprint, Observation, Usage};
 /// Adds its argument to the set. The set has no TTL, because an interrupted replay may resume at any time.
 pub(super) const SKIP: &[u8] = b"redis.call('SADD', KEYS[1], ARGV[1])";
 pub(super) const HAS_ANY: &[u8] =
-    b"for _, number in ipairs(ARGV) do if redis.call('SISMEMBER', KEYS[1], number) == 0 then return true end end return 0";
+    b"for _, number in ipairs(ARGV) do if redis.call('SISMEMBER', KEYS[1], number) == 0 then return true end \
+      end return 0";
 
 impl DeferredEffects {
     /// The key of the set, in the database of the addition.
@@ -45,8 +47,8 @@ impl DeferredEffects {
         write.netted_keys.insert(at);
     }
 
-    /// Takes the writes in their order. One that renames a queue or a stream, or sets its TTL, has its net change so far, and so needs
-    /// the earlier removals.
+    /// Takes the writes in their order. One that renames a queue or a stream, or sets its TTL, has its net
+    /// change so far, and so needs the earlier removals.
     pub(super) fn follow_removals(&mut self, write: &mut Footprint) {
         for (at, _) in write.keys.iter().filter(|(_, key)| key.usage == Usage::Changes) {
             write.needs.extend(self.unfollowed_removals.remove(at).unwrap_or_default());

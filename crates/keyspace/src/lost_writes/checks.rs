@@ -1,9 +1,11 @@
 //! Finds out whether the target has changed what a write of a filter has relied on.
 //!
-//! The checks of JSON writes are part of the changeset format since cluster version 8. Only release 0.2.0 evaluates them.
+//! The checks of JSON writes are part of the changeset format since cluster version 8. Only release 0.2.0
+//! evaluates them.
 //!
 //! A *check* has three words:
-//! - a JSON path; `deletions` for that count of a cuckoo filter; or a command on a filter, and optionally a space and its argument,
+//! - a JSON path; `deletions` for that count of a cuckoo filter; or a command on a filter, and optionally a
+//!   space and its argument,
 //! - the SHA-1s of which the reply of JSON.GET, or the integers in the reply of that command, must have one,
 //! - the JSON types with which the path's first match passes in any case. `none` stands for no match.
 
@@ -22,16 +24,15 @@ use crate::state::keyspace::Keyspace;
 /// Defines the Lua function `is_unchanged` for the checks in a range of the arguments.
 macro_rules! is_unchanged {
     () => {
-        "local function text_at(path) if path:sub(1, 1) == '$' then return redis.pcall('JSON.GET', KEYS[1], path) end \
-         if path == 'deletions' then return tostring(redis.pcall('CF.INFO', KEYS[1])[10]) end \
-         local space, numbers = path:find(' '), {} \
-         for _, part in ipairs(space and {redis.pcall(path:sub(1, space - 1), KEYS[1], path:sub(space + 1))} or redis.pcall(path, KEYS[1])) do \
-         if type(part) == 'number' then numbers[#numbers + 1] = part end end \
-         return table.concat(numbers, ' ') end \
-         local function is_unchanged(first, last) for at = first, last, 3 do \
-         if ARGV[at + 2] == '' or not ARGV[at + 2]:find((redis.pcall('JSON.TYPE', KEYS[1], ARGV[at]) or {})[1] or 'none') then \
-         local text = text_at(ARGV[at]) \
-         if not ARGV[at + 1]:find(redis.sha1hex(type(text) == 'string' and text or '')) then return false end end end return true end "
+        "local function text_at(path) if path:sub(1, 1) == '$' then return redis.pcall('JSON.GET', KEYS[1], \
+         path) end if path == 'deletions' then return tostring(redis.pcall('CF.INFO', KEYS[1])[10]) end \
+         local space, numbers = path:find(' '), {} for _, part in ipairs(space and {redis.pcall(path:sub(1, \
+         space - 1), KEYS[1], path:sub(space + 1))} or redis.pcall(path, KEYS[1])) do if type(part) == \
+         'number' then numbers[#numbers + 1] = part end end return table.concat(numbers, ' ') end local \
+         function is_unchanged(first, last) for at = first, last, 3 do if ARGV[at + 2] == '' or not ARGV[at \
+         + 2]:find((redis.pcall('JSON.TYPE', KEYS[1], ARGV[at]) or {})[1] or 'none') then local text = \
+         text_at(ARGV[at]) if not ARGV[at + 1]:find(redis.sha1hex(type(text) == 'string' and text or '')) \
+         then return false end end end return true end "
     };
 }
 
@@ -39,7 +40,8 @@ pub(crate) use is_unchanged;
 
 /// A write with more checks has one for the whole document.
 const CHECKS_MAX: usize = 1000;
-/// A larger array element is recognized by the small ones among this many of its first items, so a write does not cost its size.
+/// A larger array element is recognized by the small ones among this many of its first items, so a write does
+/// not cost its size.
 const ELEMENT_BYTES_MAX: usize = 4096;
 const SAMPLED_ITEMS: usize = 16;
 
@@ -69,7 +71,8 @@ pub(super) fn check_reply(filter: &Value, line: &[&[u8]]) -> [Vec<u8>; 3] {
     [line.join(&b' '), Sha::of(&numbers.join(&b' ')).to_string().into(), Vec::new()]
 }
 
-/// Splits a path before each dot and bracket that is outside of brackets. Returns each part after what precedes it.
+/// Splits a path before each dot and bracket that is outside of brackets. Returns each part after what
+/// precedes it.
 fn segments(path: &[u8]) -> Vec<(&[u8], &[u8])> {
     let (mut starts, mut quote, mut depth, mut bytes) = (Vec::new(), None, 0, path.iter().enumerate());
     while let Some((at, &byte)) = bytes.next() {
@@ -169,7 +172,8 @@ fn merge_checks(
 }
 
 impl JsonLine<'_> {
-    /// The paths of the values that it overwrites or removes, and of the elements that it selects by position.
+    /// The paths of the values that it overwrites or removes, and of the elements that it selects by
+    /// position.
     fn overwritten(self, old: Option<&Value>) -> Vec<Vec<u8>> {
         use JsonWrite::*;
         let paths = self.paths();

@@ -146,8 +146,9 @@ fn settings_of<'a>(args: &[&'a [u8]]) -> impl Iterator<Item = Vec<&'a [u8]>> {
     })
 }
 
-/// The commands of an element as the client has sent them, for when the state before it is unknown. Those that need a session or a
-/// token of the lost timeline are left out, because they would abort their transaction.
+/// The commands of an element as the client has sent them, for when the state before it is unknown. Those
+/// that need a session or a token of the lost timeline are left out, because they would abort their
+/// transaction.
 #[must_use]
 pub fn untranslated(element: &Element<'_>, fork: &super::ForkPoint, is_in_sequence: bool) -> Commands {
     let mut effects = Commands::new();

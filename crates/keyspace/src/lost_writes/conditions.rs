@@ -1,5 +1,6 @@
-//! The conditions that clients have stated: options such as XX, and acknowledgements. They also bind a write that the operator overwrites
-//! with. Each holds at a target whose keys have not changed, also if they have expired by then.
+//! The conditions that clients have stated: options such as XX, and acknowledgements. They also bind a write
+//! that the operator overwrites with. Each holds at a target whose keys have not changed, also if they have
+//! expired by then.
 
 use quorate_data::number::parse_i64;
 use quorate_data::types::queue::{Job, State};
@@ -33,11 +34,12 @@ const SAME_PATHS: &str = concat!(
 const EQUALS: &[u8] = b"local text = redis.pcall('GET', KEYS[1]) \
     if type(text) == 'string' then return redis.sha1hex(text) == ARGV[2] end return expired and not text";
 /// The arguments are the UID or ID of a job, its number of attempts, its due time or nothing, and its ID.
-const IS_OPEN: &[u8] = b"local job = redis.pcall('QINFO', KEYS[1], 'ID', ARGV[1]) \
-    return job and field(job, 'id') == ARGV[4] and field(job, 'tries') == tonumber(ARGV[2]) and field(job, 'state') ~= 'done' \
-    and (ARGV[3] == '' or field(job, 'due-ms') == tonumber(ARGV[3]))";
+const IS_OPEN: &[u8] = b"local job = redis.pcall('QINFO', KEYS[1], 'ID', ARGV[1]) return job and field(job, \
+     'id') == ARGV[4] and field(job, 'tries') == tonumber(ARGV[2]) and field(job, 'state') ~= 'done' and \
+     (ARGV[3] == '' or field(job, 'due-ms') == tonumber(ARGV[3]))";
 /// The arguments are a consumer group, its position, and optionally an entry that must exist.
-const IS_AT: &[u8] = b"return position(ARGV[1]) == ARGV[2] and (not ARGV[3] or #redis.call('XRANGE', KEYS[1], ARGV[3], ARGV[3]) > 0)";
+const IS_AT: &[u8] = b"return position(ARGV[1]) == ARGV[2] and (not ARGV[3] or #redis.call('XRANGE', \
+     KEYS[1], ARGV[3], ARGV[3]) > 0)";
 
 impl KeyChange<'_> {
     fn condition(&self, source: &[&[u8]], args: &[&[u8]]) -> Condition {
@@ -164,7 +166,8 @@ impl Journal {
 }
 
 impl DeferredEffects {
-    /// Notes the acknowledgement of a job or of entries that the target has too, and may have given to another consumer.
+    /// Notes the acknowledgement of a job or of entries that the target has too, and may have given to
+    /// another consumer.
     pub(super) fn note_acknowledgement(&mut self, cause: &Cause<'_>, change: &KeyChange<'_>) {
         if let (old, Some(Value::Stream(_))) = change.values() {
             let last = old.and_then(|old| old.as_stream().ok()).map(|old| old.last_id());

@@ -1,6 +1,7 @@
 //! Adds the stream entries and jobs again that a skipped request has consumed.
 //!
-//! The net change of the stream or the queue removes them in any case, although the retry may not have seen them.
+//! The net change of the stream or the queue removes them in any case, although the retry may not have seen
+//! them.
 
 use std::collections::BTreeSet;
 
@@ -104,7 +105,8 @@ impl Journal {
 }
 
 impl Keyspace {
-    /// Drops the net change of a stream or a queue that a command has deleted or replaced. A skipped request that has read it still writes it.
+    /// Drops the net change of a stream or a queue that a command has deleted or replaced. A skipped request
+    /// that has read it still writes it.
     pub(super) fn drop_net_change(&self, journal: &mut Journal, change: &KeyChange<'_>) {
         let (at, deferred) = (journal.events.len(), journal.deferred());
         let (stream, queue) = (deferred.streams.remove(change.at), deferred.queues.remove(change.at));

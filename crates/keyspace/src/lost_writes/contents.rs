@@ -1,4 +1,5 @@
-//! Digests and previews of keys and definitions. A digest covers logical contents only, so it is equal in all regions and encodings.
+//! Digests and previews of keys and definitions. A digest covers logical contents only, so it is equal in all
+//! regions and encodings.
 
 use quorate_data::number::I64_TEXT_BYTES_MAX;
 use quorate_data::rdb::{self, Version};

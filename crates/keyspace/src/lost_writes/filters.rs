@@ -40,7 +40,8 @@ impl FilterWrite {
         match (self, old, new) {
             (Self::Load, Some(old @ Value::Bloom(_)), _) => check_reply(old, &[b"BF.INFO"]).into(),
             (Self::Load, Some(old), _) => check_reply(old, &[b"CF.INFO"]).into(),
-            // If the target has deleted the item too, a second deletion could take the fingerprint of another.
+            // If the target has deleted the item too, a second deletion could take the fingerprint of
+            // another.
             (Self::Delete, Some(old @ Value::Cuckoo(filter)), _) => {
                 let sha = Sha::of(filter.header().deletions.to_string().as_bytes()).to_string();
                 [check_reply(old, &[b"CF.COUNT", args[2]]), [b"deletions".into(), sha.into(), Vec::new()]]

@@ -1,6 +1,8 @@
-//! Makes the effects of a write depend on its conditions, because the target may have done the same work, or changed the keys.
+//! Makes the effects of a write depend on its conditions, because the target may have done the same work, or
+//! changed the keys.
 //!
-//! One script checks the conditions and then executes the effects. Scripts cannot call scripts, so it contains those as functions.
+//! One script checks the conditions and then executes the effects. Scripts cannot call scripts, so it
+//! contains those as functions.
 
 use std::collections::BTreeSet;
 
@@ -16,24 +18,27 @@ use crate::state::keyspace::Keyspace;
 use crate::state::observers::psync_journal::{Journal, JournalEvent, Line};
 use crate::state::timelines::deferred_effects::{Condition, Fallback, Mark, SKIPPED_PREFIX};
 
-/// Follows the table `f` of functions. Each step has the number of its words, and is a command, `ELSE`, or `IF`, `OR` or `CALL` with a
-/// function, keys and arguments. An `OR` that holds satisfies the `IF` after it. As in a transaction, a failed step does not stop the others.
-pub(super) const RUN_STEPS: &[u8] = b"local at, failure, skips, holds = 1 while ARGV[at] do local verb, last, reply, ok = ARGV[at + 1], at + ARGV[at] \
-    if verb == 'ELSE' then skips = not skips elseif skips or verb == 'IF' and holds then \
-    elseif verb == 'IF' or verb == 'OR' or verb == 'CALL' then local keys = at + 3 + ARGV[at + 3] \
-    ok, reply = pcall(f[ARGV[at + 2] + 0], {unpack(ARGV, at + 4, keys)}, {unpack(ARGV, keys + 1, last)}) \
-    if not ok and type(reply) ~= 'table' then reply = redis.error_reply(reply) end \
-    if verb == 'OR' then holds = holds or reply == true elseif verb == 'IF' and reply ~= true then skips = true \
-    reply = reply or redis.error_reply('CONFLICT a lost write was skipped, because this key has changed: ' .. ARGV[at + 4]:sub(1, 200):gsub('%c', '?')) end \
-    else reply = redis.pcall(unpack(ARGV, at + 1, last)) end \
-    if type(reply) == 'table' and reply.err then failure = failure or reply end at = last + 1 end return failure";
+/// Follows the table `f` of functions. Each step has the number of its words, and is a command, `ELSE`, or
+/// `IF`, `OR` or `CALL` with a function, keys and arguments. An `OR` that holds satisfies the `IF` after it.
+/// As in a transaction, a failed step does not stop the others.
+pub(super) const RUN_STEPS: &[u8] = b"local at, failure, skips, holds = 1 while ARGV[at] do local verb, \
+     last, reply, ok = ARGV[at + 1], at + ARGV[at] if verb == 'ELSE' then skips = not skips elseif skips or \
+     verb == 'IF' and holds then elseif verb == 'IF' or verb == 'OR' or verb == 'CALL' then local keys = at \
+     + 3 + ARGV[at + 3] ok, reply = pcall(f[ARGV[at + 2] + 0], {unpack(ARGV, at + 4, keys)}, {unpack(ARGV, \
+     keys + 1, last)}) if not ok and type(reply) ~= 'table' then reply = redis.error_reply(reply) end if \
+     verb == 'OR' then holds = holds or reply == true elseif verb == 'IF' and reply ~= true then skips = \
+     true reply = reply or redis.error_reply('CONFLICT a lost write was skipped, because this key has \
+     changed: ' .. ARGV[at + 4]:sub(1, 200):gsub('%c', '?')) end else reply = redis.pcall(unpack(ARGV, at + \
+     1, last)) end if type(reply) == 'table' and reply.err then failure = failure or reply end at = last + 1 \
+     end return failure";
 pub(super) const SCRIPT_START: &[u8] = b"local f = {";
 pub(super) const FUNCTION_START: &[u8] = b"function(KEYS, ARGV) ";
 /// The most arguments of the script.
 const WORDS_MAX: usize = 200_000;
 /// The commands for a retried request may exceed its effects by this many bytes.
 pub(super) const RETRY_BYTES_MAX: usize = 1 << 20;
-const TOO_LARGE: &[u8] = b"return redis.error_reply('CONFLICT a retried request is too large to reconcile with this key: ' .. ARGV[1]:sub(1, 200):gsub('%c', '?'))";
+const TOO_LARGE: &[u8] = b"return redis.error_reply('CONFLICT a retried request is too large to reconcile \
+     with this key: ' .. ARGV[1]:sub(1, 200):gsub('%c', '?'))";
 
 /// When a write is applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,7 +59,8 @@ struct GuardedScript {
     keys: BTreeSet<Vec<u8>>,
     db: usize,
     has_long_step: bool,
-    /// The commands without keys that scripts may not call, such as ACL SETUSER. They follow the script, and have no condition.
+    /// The commands without keys that scripts may not call, such as ACL SETUSER. They follow the script, and
+    /// have no condition.
     outside: Vec<Line>,
 }
 
@@ -140,7 +146,8 @@ impl Journal {
         }
     }
 
-    /// Keeps the commands of `write` for the case that the request is skipped because it was retried, and that the condition holds.
+    /// Keeps the commands of `write` for the case that the request is skipped because it was retried, and
+    /// that the condition holds.
     pub(super) fn if_retried(
         &mut self,
         at: usize,
@@ -157,7 +164,8 @@ impl Journal {
         }
     }
 
-    /// Replaces the events from `start` on by a script that first checks the conditions. Commands that fit no script stay unconditional.
+    /// Replaces the events from `start` on by a script that first checks the conditions. Commands that fit no
+    /// script stay unconditional.
     pub(super) fn guard(
         &mut self,
         Mark { events: start, additions }: Mark,
@@ -247,8 +255,8 @@ impl KeyWriter<'_> {
 }
 
 impl Keyspace {
-    /// Begins a transaction or a script, whose effects depend on the acknowledgements in it. Returns `None` unless lost writes are
-    /// recorded, and within another transaction.
+    /// Begins a transaction or a script, whose effects depend on the acknowledgements in it. Returns `None`
+    /// unless lost writes are recorded, and within another transaction.
     #[inline]
     pub(crate) fn begin_lost_transaction(&mut self) -> Option<Mark> {
         let journal = self.journal()?;

@@ -1,4 +1,5 @@
-//! Infers the [`Footprint`] of a write from its commands. That is all that the files of releases up to 0.2.0 offer.
+//! Infers the [`Footprint`] of a write from its commands. That is all that the files of releases up to 0.2.0
+//! offer.
 //!
 //! It decodes the scripts that those files have. Any other script counts as a change of its keys.
 
@@ -286,7 +287,8 @@ impl Footprint {
         Some(())
     }
 
-    /// The arguments are a request, a count, and commands. Each follows its database and its length, and may name a function by number.
+    /// The arguments are a request, a count, and commands. Each follows its database and its length, and may
+    /// name a function by number.
     fn add_joined(&mut self, functions: &[&[u8]], args: &[&[u8]], depth: usize) -> Option<()> {
         self.request = request_of(args.get(..4)?);
         let mut rest = args.get(5..)?;

@@ -1,7 +1,8 @@
 //! Repeats the changes of keys.
 //!
-//! Expiry times are absolute, and many have passed when the file is replayed. A change of a key that has expired must not create it again,
-//! and a key whose TTL was extended must return although its first TTL has ended.
+//! Expiry times are absolute, and many have passed when the file is replayed. A change of a key that has
+//! expired must not create it again, and a key whose TTL was extended must return although its first TTL has
+//! ended.
 
 use quorate_data::number::I64_TEXT_BYTES_MAX;
 use quorate_data::rdb::Version;
@@ -26,7 +27,8 @@ use crate::state::timelines::footprint::Observation;
 /// The default limit of an argument. A larger value is computed again by its command.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 512 << 20;
 
-/// The expiry time of a key until it gets its final one. It tells the key from one whose extension was skipped.
+/// The expiry time of a key until it gets its final one. It tells the key from one whose extension was
+/// skipped.
 pub(super) const SUSPENDED_MS: u64 = 253_402_300_798_765;
 
 /// Executes a command. If that creates the key, it gets the expiry time in the first argument.
@@ -34,13 +36,14 @@ pub(super) const KEEP_TTL: &[u8] =
     b"if redis.call('EXISTS', KEYS[1]) == 1 then return redis.call(unpack(ARGV, 2)) end \
     redis.pcall(unpack(ARGV, 2)) redis.call('PEXPIREAT', KEYS[1], ARGV[1])";
 /// Restores a missing key from the time in the first argument on. Before that time, a client has deleted it.
-pub(super) const REVIVE: &[u8] = b"local now = redis.call('TIME') \
-    if now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then redis.pcall('RESTORE', KEYS[1], unpack(ARGV, 2)) end";
-/// Sets the second expiry time, unless the target has extended the TTL beyond the first, or has removed it. The third argument is the old
-/// expiry time or 0. A key without a TTL gets one millisecond more.
-const SUSPEND_TTL: &[u8] = b"local ms = redis.call('PEXPIRETIME', KEYS[1]) \
-    if ms <= tonumber(ARGV[1]) and (ms > 0 or ARGV[3] == '0') then redis.call('PEXPIREAT', KEYS[1], ARGV[2] + (ms < 0 and 1 or 0)) end";
-/// The arguments are [`SUSPENDED_MS`], and the expiry time or 0 for a key that had a TTL and for one that had none.
+pub(super) const REVIVE: &[u8] = b"local now = redis.call('TIME') if now[1] * 1000 + now[2] / 1000 >= \
+     tonumber(ARGV[1]) then redis.pcall('RESTORE', KEYS[1], unpack(ARGV, 2)) end";
+/// Sets the second expiry time, unless the target has extended the TTL beyond the first, or has removed it.
+/// The third argument is the old expiry time or 0. A key without a TTL gets one millisecond more.
+const SUSPEND_TTL: &[u8] = b"local ms = redis.call('PEXPIRETIME', KEYS[1]) if ms <= tonumber(ARGV[1]) and \
+     (ms > 0 or ARGV[3] == '0') then redis.call('PEXPIREAT', KEYS[1], ARGV[2] + (ms < 0 and 1 or 0)) end";
+/// The arguments are [`SUSPENDED_MS`], and the expiry time or 0 for a key that had a TTL and for one that had
+/// none.
 pub(super) const RESUME_TTL: &[u8] =
     b"local ms = ({ARGV[2], ARGV[3]})[redis.call('PEXPIRETIME', KEYS[1]) - ARGV[1] + 1] \
     if ms == '0' then redis.call('PERSIST', KEYS[1]) elseif ms then redis.call('PEXPIREAT', KEYS[1], ms) end";
@@ -48,14 +51,16 @@ pub(super) const RESUME_TTL: &[u8] =
 const EVICT: &[u8] = b"local payload = redis.pcall('DUMP', KEYS[1]) \
     if type(payload) == 'string' and redis.sha1hex(payload) == ARGV[1] then redis.call('DEL', KEYS[1]) end";
 /// Removes the members that still have their scores. The arguments are pairs of a member and its score.
-const REMOVE_SCORED: &[u8] = b"for i = 1, #ARGV, 2 do \
-    if tonumber(redis.call('ZSCORE', KEYS[1], ARGV[i]) or '') == tonumber(ARGV[i + 1]) then redis.call('ZREM', KEYS[1], ARGV[i]) end end";
+const REMOVE_SCORED: &[u8] = b"for i = 1, #ARGV, 2 do if tonumber(redis.call('ZSCORE', KEYS[1], ARGV[i]) or \
+     '') == tonumber(ARGV[i + 1]) then redis.call('ZREM', KEYS[1], ARGV[i]) end end";
 /// Keeps a lock held until the time that its holder was promised, unless another client has it.
-pub(super) const HOLD: &[u8] = b"local now = redis.call('TIME') local ms = math.min(ARGV[2] - now[1] * 1000 - math.floor(now[2] / 1000), 86400000) \
-    if ms > 0 and redis.pcall('EXTEND', KEYS[1], ARGV[1], ms) ~= 1 then redis.call('LOCK', KEYS[1], ms) end";
+pub(super) const HOLD: &[u8] = b"local now = redis.call('TIME') local ms = math.min(ARGV[2] - now[1] * 1000 \
+     - math.floor(now[2] / 1000), 86400000) if ms > 0 and redis.pcall('EXTEND', KEYS[1], ARGV[1], ms) ~= 1 \
+     then redis.call('LOCK', KEYS[1], ms) end";
 
 impl KeyWriter<'_> {
-    /// Writes a command so that it does not bring back a key that has expired. Returns false for a key without a TTL.
+    /// Writes a command so that it does not bring back a key that has expired. Returns false for a key
+    /// without a TTL.
     pub(crate) fn line_for_expiring_key(&mut self, name: &str, behind_key: &[&[u8]]) -> bool {
         let expiry = match self.journal.deferred().expiry_ms {
             0 => return false,
@@ -415,7 +420,8 @@ impl Keyspace {
         }
     }
 
-    /// Writes the change within a value. `source` is the key that elements were taken from. Returns false if the whole value is needed.
+    /// Writes the change within a value. `source` is the key that elements were taken from. Returns false if
+    /// the whole value is needed.
     fn put_delta(
         &self,
         out: &mut KeyWriter<'_>,

@@ -1,8 +1,9 @@
-//! Translates log entries that a rewind drops into commands that repeat their effects on another timeline (R196).
+//! Translates log entries that a rewind drops into commands that repeat their effects on another timeline
+//! (R196).
 //!
-//! It uses the journal of [`crate::psync`]. Unlike a Redis replica, the target has received other writes meanwhile, and its clock has
-//! advanced. So a command changes as little as possible, and what the target does by itself is left out: expiry, change data capture, and
-//! the jobs with CALL that it has too.
+//! It uses the journal of [`crate::psync`]. Unlike a Redis replica, the target has received other writes
+//! meanwhile, and its clock has advanced. So a command changes as little as possible, and what the target
+//! does by itself is left out: expiry, change data capture, and the jobs with CALL that it has too.
 //!
 //! | module | contents |
 //! |---|---|
@@ -63,7 +64,8 @@ pub(crate) const SCRIPT_BYTES_MAX: usize = 8 << 20;
 const TRANSACTION_BYTES_MAX: usize = 256 << 20;
 const TRANSACTION_COMMANDS_MAX: usize = 500_000;
 
-/// The commands that repeat one write or transaction: each in RESP, with its database. The first may be its [annotation](is_annotation).
+/// The commands that repeat one write or transaction: each in RESP, with its database. The first may be its
+/// [annotation](is_annotation).
 pub type Commands = Vec<(usize, Vec<u8>)>;
 /// The name and the arguments of a command.
 pub type Words = Vec<Vec<u8>>;

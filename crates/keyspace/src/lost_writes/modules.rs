@@ -16,20 +16,21 @@ use crate::state::observers::psync_journal::Journal;
 use crate::state::regions::effect::Op;
 use crate::state::regions::filters::{command_args, settings_of};
 
-/// Defines the Lua function `execute` for a command without its key. It returns an error if the command fails, also if its reply only
-/// shows that an item did not fit or that its path has matched nothing. A chunk does not overwrite other bits of a filter.
+/// Defines the Lua function `execute` for a command without its key. It returns an error if the command
+/// fails, also if its reply only shows that an item did not fit or that its path has matched nothing. A chunk
+/// does not overwrite other bits of a filter.
 macro_rules! execute {
     () => {
-        "local function execute(name, ...) \
-         local function fail(text) return redis.error_reply('CONFLICT ' .. text .. ' this key: ' .. KEYS[1]:sub(1, 200):gsub('%c', '?')) end \
-         local cursor, chunk = ... if name:find('CHUNK') and cursor ~= '1' then \
-         local old = (redis.pcall(name:sub(1, 3) .. 'SCANDUMP', KEYS[1], cursor - #chunk)[2] or ''):sub(1, #chunk) \
-         if old ~= chunk and old ~= ('\\0'):rep(#old) then return fail('a lost chunk would overwrite items of') end end \
-         local reply, found = redis.pcall(name, KEYS[1], ...) \
-         for _, part in ipairs(type(reply) == 'table' and not (reply.ok or reply.err) and reply or {reply}) do \
-         if part == -1 then return fail('some lost items do not fit') end \
-         if type(part) == 'table' and part.err then return part end found = found or part end \
-         if not found or name:find('NUM') and not found:find('%d') then return fail('the path of a lost write is gone from') end end "
+        "local function execute(name, ...) local function fail(text) return redis.error_reply('CONFLICT ' .. \
+         text .. ' this key: ' .. KEYS[1]:sub(1, 200):gsub('%c', '?')) end local cursor, chunk = ... if \
+         name:find('CHUNK') and cursor ~= '1' then local old = (redis.pcall(name:sub(1, 3) .. 'SCANDUMP', \
+         KEYS[1], cursor - #chunk)[2] or ''):sub(1, #chunk) if old ~= chunk and old ~= ('\\0'):rep(#old) \
+         then return fail('a lost chunk would overwrite items of') end end local reply, found = \
+         redis.pcall(name, KEYS[1], ...) for _, part in ipairs(type(reply) == 'table' and not (reply.ok or \
+         reply.err) and reply or {reply}) do if part == -1 then return fail('some lost items do not fit') \
+         end if type(part) == 'table' and part.err then return part end found = found or part end if not \
+         found or name:find('NUM') and not found:find('%d') then return fail('the path of a lost write is \
+         gone from') end end "
     };
 }
 
@@ -38,9 +39,9 @@ pub(crate) use execute;
 /// The arguments are an expiry time or 0, which only a new key gets, and a command without its key.
 pub(super) const EXECUTE: &str = concat!(
     execute!(),
-    "local now, expires = redis.call('TIME'), ARGV[1] ~= '0' and redis.call('EXISTS', KEYS[1]) == 0 \
-     if expires and now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then return end \
-     local failure = execute(unpack(ARGV, 2)) if expires then redis.call('PEXPIREAT', KEYS[1], ARGV[1]) end return failure"
+    "local now, expires = redis.call('TIME'), ARGV[1] ~= '0' and redis.call('EXISTS', KEYS[1]) == 0 if \
+     expires and now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then return end local failure = \
+     execute(unpack(ARGV, 2)) if expires then redis.call('PEXPIREAT', KEYS[1], ARGV[1]) end return failure"
 );
 
 /// The items of a command that did not get an error.

@@ -47,7 +47,8 @@ impl Footprint {
         text.strip_prefix(ANNOTATION_PREFIX.as_bytes()).map(decode).transpose()
     }
 
-    /// Marks a write that is too large for a transaction. Its further commands are writes of their own, which then depend on it.
+    /// Marks a write that is too large for a transaction. Its further commands are writes of their own, which
+    /// then depend on it.
     pub fn mark_oversized(&mut self) {
         self.hazards.insert(Hazard::Oversized);
         for key in self.keys.values_mut().filter(|key| key.usage == Usage::Adds) {
@@ -72,7 +73,8 @@ impl Footprint {
 }
 
 impl Command {
-    /// Whether its result depends on keys that are not among its arguments, as that of SCAN or of SORT with a pattern does.
+    /// Whether its result depends on keys that are not among its arguments, as that of SCAN or of SORT with a
+    /// pattern does.
     pub(crate) fn reads_unnamed_keys(&self, args: &[&[u8]]) -> bool {
         if self.has(Props::KEY_PATTERNS) {
             return args.iter().skip(2).any(|word| word.contains(&b'*'));
@@ -124,7 +126,8 @@ impl DeferredEffects {
             key.base = self.bases.get(at).copied().unwrap_or_default();
         }
         for at in removals {
-            // The command that removes is one decision. On its own it needs no check beyond that of the net change.
+            // The command that removes is one decision. On its own it needs no check beyond that of the net
+            // change.
             if decisions > 1 || footprint.keys.iter().any(|(other, key)| key.is_checked && *other != at) {
                 self.add_removal(&mut footprint, at);
             }
@@ -205,7 +208,8 @@ impl Keyspace {
                 deferred.observations.push(Observation::Decision);
             }
 
-            // Producers do not depend on a queue or a stream, and an acknowledgement has a condition on its own job or group.
+            // Producers do not depend on a queue or a stream, and an acknowledgement has a condition on its
+            // own job or group.
             let is_merged = matches!(
                 command.effects.change,
                 Change::AddEntry

@@ -1,7 +1,7 @@
 //! Repeats the net change of a job queue, because the tokens of its claims are not valid at the target.
 //!
-//! `RESTORE … MERGE` does that from cluster version 8. Before it, a script replaces a queue that is unchanged at the target, and ordinary
-//! commands approximate the merge for any other.
+//! `RESTORE … MERGE` does that from cluster version 8. Before it, a script replaces a queue that is unchanged
+//! at the target, and ordinary commands approximate the merge for any other.
 
 use std::collections::BTreeSet;
 
@@ -19,18 +19,19 @@ use crate::state::keyspace::Keyspace;
 use crate::state::observers::psync_journal::Journal;
 use crate::state::timelines::deferred_effects::{ChangedQueue, DeferredEffects};
 
-/// The arguments are the SHA-1 of the old payload, the new payload, and commands. Each command follows the number of its words, and its
-/// addition if that may be among the skipped ones in the second key.
-pub(super) const REPLACE_OR_MERGE: &[u8] = b"if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') == ARGV[1] then \
-    return redis.call('RESTORE', KEYS[1], 0, ARGV[2], 'REPLACE') end \
-    local at, failure = 3 while ARGV[at] do local last = at + ARGV[at] + 1 \
-    local reply = ARGV[at + 1] ~= '' and redis.call('SISMEMBER', KEYS[2], ARGV[at + 1]) == 1 or redis.pcall(unpack(ARGV, at + 2, last)) \
-    if type(reply) == 'table' and reply.err then failure = reply end at = last + 1 end return failure";
-/// The second key has the skipped additions. The arguments are both payloads, the cancelled jobs, and pairs of an addition and
-/// its job's number.
-pub(super) const MERGE_UNLESS_SKIPPED: &[u8] = b"local jobs = {} for i = 4, #ARGV, 2 do \
-    if redis.call('SISMEMBER', KEYS[2], ARGV[i]) == 1 then jobs[#jobs + 1] = ARGV[i + 1] end end \
-    return redis.call('RESTORE', KEYS[1], 0, ARGV[1], 'MERGE', ARGV[2], 'CANCELLED', ARGV[3], 'EXCEPT', table.concat(jobs, ','))";
+/// The arguments are the SHA-1 of the old payload, the new payload, and commands. Each command follows the
+/// number of its words, and its addition if that may be among the skipped ones in the second key.
+pub(super) const REPLACE_OR_MERGE: &[u8] = b"if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') == ARGV[1] \
+     then return redis.call('RESTORE', KEYS[1], 0, ARGV[2], 'REPLACE') end local at, failure = 3 while \
+     ARGV[at] do local last = at + ARGV[at] + 1 local reply = ARGV[at + 1] ~= '' and redis.call('SISMEMBER', \
+     KEYS[2], ARGV[at + 1]) == 1 or redis.pcall(unpack(ARGV, at + 2, last)) if type(reply) == 'table' and \
+     reply.err then failure = reply end at = last + 1 end return failure";
+/// The second key has the skipped additions. The arguments are both payloads, the cancelled jobs, and pairs
+/// of an addition and its job's number.
+pub(super) const MERGE_UNLESS_SKIPPED: &[u8] = b"local jobs = {} for i = 4, #ARGV, 2 do if \
+     redis.call('SISMEMBER', KEYS[2], ARGV[i]) == 1 then jobs[#jobs + 1] = ARGV[i + 1] end end return \
+     redis.call('RESTORE', KEYS[1], 0, ARGV[1], 'MERGE', ARGV[2], 'CANCELLED', ARGV[3], 'EXCEPT', \
+     table.concat(jobs, ','))";
 /// The most commands that [`REPLACE_OR_MERGE`] is given.
 const MERGED_MAX: usize = 10_000;
 
@@ -94,7 +95,8 @@ impl DeferredEffects {
             changed.derived_jobs.extend(added);
         } else {
             changed.additions.extend(additions);
-            // The job of a retry does not stand in for one that was replaced or has dependents, or whose ID the target had in use.
+            // The job of a retry does not stand in for one that was replaced or has dependents, or whose ID
+            // the target had in use.
             for job in numbers
                 .iter()
                 .filter(|_| matches!(command, Change::AddJob | Change::AddSaga))
@@ -176,8 +178,8 @@ impl Keyspace {
             lines.extend(line);
             additions.resize(lines.len(), changed.additions.get(number));
         }
-        // QADD cannot name an owner or an absolute time. A later merge would not recognize its jobs. A numeric name may equal an ID that
-        // the target has generated.
+        // QADD cannot name an owner or an absolute time. A later merge would not recognize its jobs. A
+        // numeric name may equal an ID that the target has generated.
         let is_plain = |job: &Job| {
             job.task.caller.is_none()
                 && job.due_ms <= now_ms
@@ -203,7 +205,8 @@ impl Keyspace {
                     own.acknowledge(token, now_ms);
                 }
             }
-            // The effects of an inherited job are not in the file, so the merge must not remove it before the target has run it.
+            // The effects of an inherited job are not in the file, so the merge must not remove it before the
+            // target has run it.
             let mut old = base.clone();
             for number in new.changed_jobs(base).into_iter().filter(|number| !changed.jobs.contains(number)) {
                 if new.job(number).is_none() && base.dependent_count(number) == 0 {
@@ -304,8 +307,8 @@ pub(crate) fn settings(key: &[u8], old: Settings, new: Settings) -> Vec<Line> {
         let [rate, group_rate] =
             [rate, group_rate].map(|rate| rate.map_or_else(|| "0 0".to_owned(), |rate| rate.to_string()));
         format!(
-            "TRIES {tries},BACKOFF {backoff_ms},LIMIT {limit},GROUPLIMIT {group_limit},MAXLEN {max_len},KEEP {keep},RETAIN {retain_ms},\
-             RATE {rate},GROUPRATE {group_rate}"
+            "TRIES {tries},BACKOFF {backoff_ms},LIMIT {limit},GROUPLIMIT {group_limit},MAXLEN {max_len},KEEP \
+             {keep},RETAIN {retain_ms},RATE {rate},GROUPRATE {group_rate}"
         )
     };
     let (before, after, mut lines) = (options(old), options(new), Vec::new());

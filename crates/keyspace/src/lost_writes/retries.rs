@@ -8,7 +8,8 @@ use crate::state::keyspace::Keyspace;
 use crate::state::timelines::deferred_effects::{Condition, LostRequest, Mark};
 use crate::state::timelines::footprint::Observation;
 
-/// The arguments are those of ONCERESTORE. For a target that lacks that command, see [`Keyspace::plan_replay`].
+/// The arguments are those of ONCERESTORE. For a target that lacks that command, see
+/// [`Keyspace::plan_replay`].
 pub(super) const IS_NEW_REQUEST: &[u8] = b"local reply = redis.pcall('ONCERESTORE', unpack(ARGV)) \
     return (reply == 0 or type(reply) == 'table' and reply.err:find('^OOM')) and reply or true";
 
@@ -16,7 +17,8 @@ pub(super) const IS_NEW_REQUEST: &[u8] = b"local reply = redis.pcall('ONCERESTOR
 const REPORT_UNKNOWN: &[u8] = b" or redis.error_reply('CONFLICT ONCE ' .. ARGV[5] .. ' ' .. ARGV[6] .. \
     ' was applied, but this node does not know whether its client has retried it')";
 
-/// Replaces the script of a request that an earlier replay has applied. The other writes of the file are being applied twice.
+/// Replaces the script of a request that an earlier replay has applied. The other writes of the file are
+/// being applied twice.
 const REPORT_REPEATED: &[u8] = b"return redis.error_reply('CONFLICT ONCE ' .. ARGV[5] .. ' ' .. ARGV[6] .. \
     ' was skipped, because an earlier replay has applied it')";
 
@@ -41,8 +43,8 @@ pub fn replays_request(args: &[&[u8]]) -> bool {
 }
 
 impl Keyspace {
-    /// Below cluster version 8 a script can neither read nor write ONCE sessions, so the gateway node does both. `None` if `args` need
-    /// nothing of it.
+    /// Below cluster version 8 a script can neither read nor write ONCE sessions, so the gateway node does
+    /// both. `None` if `args` need nothing of it.
     #[must_use]
     pub fn plan_replay(&self, user: u64, args: &[&[u8]]) -> Option<Replay> {
         let (tail, [_, source, keys, rest @ ..]) = (after_retry_check(args)?, args) else { return None };
@@ -53,7 +55,8 @@ impl Keyspace {
         let (sessions, (session, n)) = (&self.meta.sessions, request.pair());
         let result = sessions.result(session, n);
         if result.is_some_and(|done| done.hash == lost.hash && done.reply.as_deref() == Some(REPLY_LOST)) {
-            // It must not count as a retry: the earlier replay may not have added its jobs and stream entries, which end the file.
+            // It must not count as a retry: the earlier replay may not have added its jobs and stream
+            // entries, which end the file.
             Some(Replay::Script(REPORT_REPEATED.to_vec()))
         } else if result
             .map_or_else(|| sessions.local_retries.contains(session, n), |done| done.hash == lost.hash)

@@ -1,4 +1,5 @@
-//! Repeats the net change of a stream. An entry may get a new ID at the target, which later commands could not name.
+//! Repeats the net change of a stream. An entry may get a new ID at the target, which later commands could
+//! not name.
 
 use quorate_data::types::stream::{Group, Stream, StreamId};
 use quorate_data::value::Value;
@@ -10,29 +11,34 @@ use crate::psync::translate::KeyWriter;
 use crate::state::keyspace::Keyspace;
 
 /// The start of scripts on streams: the last ID of the stream, and that of a group.
-pub(super) const PRELUDE: &[u8] = b"local function field(row, name) for i = 1, #row, 2 do if row[i] == name then return row[i + 1] end end end \
-    local function last() return field(redis.pcall('XINFO', 'STREAM', KEYS[1]), 'last-generated-id') end \
-    local function position(name) for _, row in ipairs(redis.pcall('XINFO', 'GROUPS', KEYS[1])) do \
-    if field(row, 'name') == name then return field(row, 'last-delivered-id') end end end ";
-/// Adds an entry with its ID, or with a new one after later entries. The groups that had consumed it skip it if they are at the end. The
-/// arguments are the key's expiry time, the number of these groups, their names, and the entry.
-const ADD: &[u8] = b"local before, at = last(), ARGV[2] + 3 \
-    if type(redis.pcall('XADD', KEYS[1], unpack(ARGV, at))) == 'table' then redis.call('XADD', KEYS[1], '*', unpack(ARGV, at + 1)) \
-    for i = 3, at - 1 do if position(ARGV[i]) == before then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[i], '$') end end end \
-    if not before and ARGV[1] ~= '0' then redis.call('PEXPIREAT', KEYS[1], ARGV[1]) end";
-/// Moves a group that has not moved at the target. The arguments are its name, its old position, the stream's last ID, the position for a
-/// stream with other entries, the new position, and the number of entries read.
-const MOVE: &[u8] = b"if position(ARGV[1]) ~= ARGV[2] then return end \
-    if last() == ARGV[3] then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[5], 'ENTRIESREAD', ARGV[6]) \
-    else redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[4]) end";
-/// Makes an entry pending. A group that has left the position in the first argument may have acknowledged it, and only updates it.
-const CLAIM: &[u8] = b"if position(ARGV[2]) == ARGV[1] then ARGV[#ARGV + 1] = 'FORCE' end redis.pcall('XCLAIM', KEYS[1], unpack(ARGV, 2))";
-/// Sets the last ID and the number of added entries, which are the first two arguments. It lowers neither, unless the stream has the
-/// values in the next two, and so has got no newer entries.
-const SET_ID: &[u8] = b"local id, count = last(), field(redis.pcall('XINFO', 'STREAM', KEYS[1]), 'entries-added') \
-    local function padded(text) return (text:gsub('%d+', function(part) return ('0'):rep(20 - #part) .. part end)) end \
-    if id == ARGV[3] and count == tonumber(ARGV[4]) then count = 0 elseif not id or padded(id) > padded(ARGV[1]) then return end \
-    redis.pcall('XSETID', KEYS[1], ARGV[1], 'ENTRIESADDED', count > tonumber(ARGV[2]) and count or ARGV[2])";
+pub(super) const PRELUDE: &[u8] = b"local function field(row, name) for i = 1, #row, 2 do if row[i] == name \
+     then return row[i + 1] end end end local function last() return field(redis.pcall('XINFO', 'STREAM', \
+     KEYS[1]), 'last-generated-id') end local function position(name) for _, row in \
+     ipairs(redis.pcall('XINFO', 'GROUPS', KEYS[1])) do if field(row, 'name') == name then return field(row, \
+     'last-delivered-id') end end end ";
+/// Adds an entry with its ID, or with a new one after later entries. The groups that had consumed it skip it
+/// if they are at the end. The arguments are the key's expiry time, the number of these groups, their names,
+/// and the entry.
+const ADD: &[u8] = b"local before, at = last(), ARGV[2] + 3 if type(redis.pcall('XADD', KEYS[1], \
+     unpack(ARGV, at))) == 'table' then redis.call('XADD', KEYS[1], '*', unpack(ARGV, at + 1)) for i = 3, at \
+     - 1 do if position(ARGV[i]) == before then redis.call('XGROUP', 'SETID', KEYS[1], ARGV[i], '$') end end \
+     end if not before and ARGV[1] ~= '0' then redis.call('PEXPIREAT', KEYS[1], ARGV[1]) end";
+/// Moves a group that has not moved at the target. The arguments are its name, its old position, the stream's
+/// last ID, the position for a stream with other entries, the new position, and the number of entries read.
+const MOVE: &[u8] = b"if position(ARGV[1]) ~= ARGV[2] then return end if last() == ARGV[3] then \
+     redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[5], 'ENTRIESREAD', ARGV[6]) else \
+     redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[4]) end";
+/// Makes an entry pending. A group that has left the position in the first argument may have acknowledged it,
+/// and only updates it.
+const CLAIM: &[u8] = b"if position(ARGV[2]) == ARGV[1] then ARGV[#ARGV + 1] = 'FORCE' end \
+     redis.pcall('XCLAIM', KEYS[1], unpack(ARGV, 2))";
+/// Sets the last ID and the number of added entries, which are the first two arguments. It lowers neither,
+/// unless the stream has the values in the next two, and so has got no newer entries.
+const SET_ID: &[u8] = b"local id, count = last(), field(redis.pcall('XINFO', 'STREAM', KEYS[1]), \
+     'entries-added') local function padded(text) return (text:gsub('%d+', function(part) return \
+     ('0'):rep(20 - #part) .. part end)) end if id == ARGV[3] and count == tonumber(ARGV[4]) then count = 0 \
+     elseif not id or padded(id) > padded(ARGV[1]) then return end redis.pcall('XSETID', KEYS[1], ARGV[1], \
+     'ENTRIESADDED', count > tonumber(ARGV[2]) and count or ARGV[2])";
 /// Creates a group, unless the target has it.
 pub(super) const CREATE: &[u8] =
     b"redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[1], ARGV[2], 'ENTRIESREAD', ARGV[3])";

@@ -1,4 +1,5 @@
-//! Repeats the writes of strings whose new value alone would overwrite newer writes: conditional ones, counters and unions.
+//! Repeats the writes of strings whose new value alone would overwrite newer writes: conditional ones,
+//! counters and unions.
 
 use quorate_data::number::{I64_TEXT_BYTES_MAX, parse_i64};
 use quorate_data::value::Value;

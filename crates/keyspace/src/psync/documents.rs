@@ -78,7 +78,8 @@ impl<'a> JsonLine<'a> {
         Some((editor.into_changes()?, selection))
     }
 
-    /// Whether it has the same effect in the dialect of cluster version 8, in which other regions repeat commands.
+    /// Whether it has the same effect in the dialect of cluster version 8, in which other regions repeat
+    /// commands.
     pub(crate) fn is_same_in_version_8(self, old: Option<&Value>) -> bool {
         let has = |byte: u8| self.paths().iter().any(|path| path.contains(&byte));
         if self.dialect == Dialect::Version8 {
@@ -109,7 +110,8 @@ impl<'a> JsonLine<'a> {
     }
 }
 
-/// What a Redis replica must execute to repeat these commands on `old`. `None` if it needs the whole document.
+/// What a Redis replica must execute to repeat these commands on `old`. `None` if it needs the whole
+/// document.
 pub(super) fn portable_writes(old: Option<&Document>, lines: &[JsonLine<'_>]) -> Option<Vec<PortableWrite>> {
     let mut editor = Editor::recording_portable(old);
     for line in lines {
@@ -122,7 +124,8 @@ pub(crate) fn slices(words: &[Vec<u8>]) -> Vec<&[u8]> {
     words.iter().map(Vec::as_slice).collect()
 }
 
-/// Commands that turn `old` into `new` by writing these paths, or else their parents, whose members may have another order.
+/// Commands that turn `old` into `new` by writing these paths, or else their parents, whose members may have
+/// another order.
 pub(crate) fn lines_at(
     key: &[u8],
     paths: &[Args<'_>],

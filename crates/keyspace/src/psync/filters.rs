@@ -1,7 +1,7 @@
 //! Translates the writes of Bloom and cuckoo filters.
 //!
-//! The same items give the same bytes in Redis, if the filters have the same settings. A replica may have other defaults, so a new filter
-//! is reserved with all its settings.
+//! The same items give the same bytes in Redis, if the filters have the same settings. A replica may have
+//! other defaults, so a new filter is reserved with all its settings.
 
 use quorate_data::value::Value;
 
@@ -47,7 +47,8 @@ fn reservation(filter: &Value) -> (&'static str, String) {
     }
 }
 
-/// A valid command without the settings for a new filter, which Redis checks against its own limits. `None` if nothing remains.
+/// A valid command without the settings for a new filter, which Redis checks against its own limits. `None`
+/// if nothing remains.
 pub(super) fn without_settings(form: FilterForm, args: &[&[u8]]) -> Option<Vec<Vec<u8>>> {
     let rest = match form {
         FilterForm::Reserve => return None,

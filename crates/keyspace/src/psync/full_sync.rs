@@ -106,7 +106,8 @@ impl RdbFile {
         self.omitted + self.streams > 0
     }
 
-    /// Whether the keys so far include a JSON document or a filter, which a Redis without that module cannot load.
+    /// Whether the keys so far include a JSON document or a filter, which a Redis without that module cannot
+    /// load.
     #[must_use]
     pub fn needs_module(&self) -> bool {
         self.needs_module

@@ -1,4 +1,5 @@
-//! Search indexes and their aliases as auxiliary fields of an RDB file. `quorate export` and `import` read them, and Redis ignores them.
+//! Search indexes and their aliases as auxiliary fields of an RDB file. `quorate export` and `import` read
+//! them, and Redis ignores them.
 //!
 //! The value of a field is a RESP array: the database, and then the arguments of FT.CREATE or FT.ALIASADD.
 

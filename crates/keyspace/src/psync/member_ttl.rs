@@ -1,4 +1,5 @@
-//! Changes of single fields and members, and their TTLs, which neither the RDB format nor the commands of Redis 7.2 support.
+//! Changes of single fields and members, and their TTLs, which neither the RDB format nor the commands of
+//! Redis 7.2 support.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +11,14 @@ use quorate_resp::encode_command;
 use super::translate::KeyWriter;
 use crate::state::storage::table::Record;
 
-/// A script that executes its arguments if the server knows the command. An unknown command sent directly would abort the whole
-/// transaction.
+/// A script that executes its arguments if the server knows the command. An unknown command sent directly
+/// would abort the whole transaction.
 pub(crate) const IF_KNOWN: &[u8] = b"redis.pcall(unpack(ARGV))";
 /// The most TTLs in one slice of a full sync, and the most members or IDs in one command.
 pub(super) const AT_ONCE: usize = 2048;
 
-/// The command that sets a member's expiry time for this type of value, and the keyword that precedes the members.
+/// The command that sets a member's expiry time for this type of value, and the keyword that precedes the
+/// members.
 #[must_use]
 pub fn member_expiry_command(value: &Value) -> [&'static str; 2] {
     match value {
@@ -71,7 +73,8 @@ impl KeyWriter<'_> {
         self.journal.line(self.db, &[&head, behind_key].concat());
     }
 
-    /// Writes the changes of the named members, and the removal of expired ones. Returns false if other members have changed too.
+    /// Writes the changes of the named members, and the removal of expired ones. Returns false if other
+    /// members have changed too.
     pub(crate) fn members(
         &mut self,
         named: &[&[u8]],
@@ -99,13 +102,15 @@ impl KeyWriter<'_> {
                 continue;
             };
             let mut replica_ms = old.expiry_of(name);
-            // A replica that lags may regard the member as expired, and then neither renews nor keeps it. So it is written again.
+            // A replica that lags may regard the member as expired, and then neither renews nor keeps it. So
+            // it is written again.
             let changes_ttl = replica_ms.is_some() && replica_ms != new.expiry_of(name);
             if before != after || changes_ttl {
                 self.line(add, &words.iter().map(Vec::as_slice).collect::<Vec<_>>());
                 // HSET removes the TTL of a field. SADD and ZADD keep that of a member.
                 replica_ms = replica_ms.filter(|_| add != "HSET");
-                // At the target of lost writes the member may have expired, and has then just been added without its TTL.
+                // At the target of lost writes the member may have expired, and has then just been added
+                // without its TTL.
                 replica_ms = replica_ms.filter(|_| changes_ttl || self.journal.deferred.is_none());
             }
             match new.expiry_of(name) {

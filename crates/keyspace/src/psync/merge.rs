@@ -1,8 +1,9 @@
 //! Merges the journals of a node's shards, which advance independently, into one command stream.
 //!
-//! A cross-shard transaction is emitted at the position of its commit record, with the writes of all participants. A participant's writes
-//! may overtake what its shard did after the transaction locked its keys, because none of that touched those keys. Locks commit before the
-//! commit record, and the commit record before the participants, so no two shards wait for each other.
+//! A cross-shard transaction is emitted at the position of its commit record, with the writes of all
+//! participants. A participant's writes may overtake what its shard did after the transaction locked its
+//! keys, because none of that touched those keys. Locks commit before the commit record, and the commit
+//! record before the participants, so no two shards wait for each other.
 
 use std::collections::VecDeque;
 
@@ -35,7 +36,8 @@ pub struct Merge {
 }
 
 impl Merge {
-    /// Starts a merge of `shards` shards. No transaction may be committed in only some of its shards at this point.
+    /// Starts a merge of `shards` shards. No transaction may be committed in only some of its shards at this
+    /// point.
     #[must_use]
     pub fn new(shards: usize) -> Self {
         Self { queues: (0..shards).map(|_| VecDeque::new()).collect(), bytes: 0 }
@@ -95,7 +97,8 @@ impl Merge {
     }
 }
 
-/// The position of a participant's writes, if they have arrived and everything before the transaction's locks was emitted.
+/// The position of a participant's writes, if they have arrived and everything before the transaction's locks
+/// was emitted.
 fn ready_participant(queue: &VecDeque<JournalEvent>, tid: TxnId) -> Option<usize> {
     let at = queue.iter().position(|event| match event {
         JournalEvent::Locked(of) => *of == tid && !is_injected(Bug::ReplicaGetsCommitEarly),
@@ -105,8 +108,8 @@ fn ready_participant(queue: &VecDeque<JournalEvent>, tid: TxnId) -> Option<usize
     matches!(queue[at], JournalEvent::ParticipantCommit(..)).then_some(at)
 }
 
-/// Concatenates the writes of the shards. A command that every shard records, such as FLUSHDB, is emitted once, after all that preceded it
-/// in any shard.
+/// Concatenates the writes of the shards. A command that every shard records, such as FLUSHDB, is emitted
+/// once, after all that preceded it in any shard.
 fn interleave(parts: Vec<Vec<Line>>, out: &mut Vec<Line>) {
     let mut parts: Vec<_> = parts.into_iter().map(|lines| lines.into_iter().peekable()).collect();
     loop {

@@ -1,7 +1,8 @@
-//! The replication stream for a Redis replica (PSYNC): a point-in-time copy of all keys, followed by their changes as deterministic Redis
-//! 7.2 commands.
+//! The replication stream for a Redis replica (PSYNC): a point-in-time copy of all keys, followed by their
+//! changes as deterministic Redis 7.2 commands.
 //!
-//! None of this is replicated state. Nothing is recorded before [`PsyncSource::begin_full_sync`], and until then a write pays one branch.
+//! None of this is replicated state. Nothing is recorded before [`PsyncSource::begin_full_sync`], and until
+//! then a write pays one branch.
 //!
 //! | module | contents |
 //! |---|---|
@@ -54,7 +55,8 @@ impl PsyncSource<'_> {
         }
     }
 
-    /// Starts a full sync of the current keys, under a number of the caller's choice, and starts recording changes.
+    /// Starts a full sync of the current keys, under a number of the caller's choice, and starts recording
+    /// changes.
     pub fn begin_full_sync(&mut self, number: u64) {
         let scan = SnapshotScan::new(self.0.databases(), self.0.version());
         self.0.observers.journal.get_or_insert_default().scans.insert(number, scan);
@@ -98,8 +100,8 @@ impl Keyspace {
         self.observers.journal.as_deref_mut()
     }
 
-    /// Executes this shard's writes of a cross-shard transaction, and records them as one journal event. At the coordinator shard, `others`
-    /// lists the participants with writes.
+    /// Executes this shard's writes of a cross-shard transaction, and records them as one journal event. At
+    /// the coordinator shard, `others` lists the participants with writes.
     pub(crate) fn commit_journaled(
         &mut self,
         tid: TxnId,

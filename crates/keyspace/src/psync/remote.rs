@@ -12,8 +12,8 @@ use crate::command::{FilterForm, Psync, named};
 use crate::state::regions::documents::names_of;
 use crate::state::regions::effect::{Effect, Op};
 
-/// Commands that turn `old` into `new` at a Redis replica. `is_exact`: the `effects` do that in this order. `None` if the replica needs
-/// the whole value.
+/// Commands that turn `old` into `new` at a Redis replica. `is_exact`: the `effects` do that in this order.
+/// `None` if the replica needs the whole value.
 pub(crate) fn lines(
     key: &[u8],
     [old, new]: [&Value; 2],
@@ -55,7 +55,8 @@ fn document_lines(key: &[u8], old: &Document, commands: &[Vec<Vec<u8>>]) -> Opti
     Some(writes.iter().map(|write| write.command(key)).collect())
 }
 
-/// The portable form of a command on a filter that exists. A compaction may have stopped at a limit that Redis lacks.
+/// The portable form of a command on a filter that exists. A compaction may have stopped at a limit that
+/// Redis lacks.
 fn filter_line(args: &[&[u8]], may_compact: bool) -> Option<Vec<Vec<u8>>> {
     match named(args)?.effects.psync {
         Psync::Filter(FilterForm::Compact) if may_compact => None,
@@ -65,7 +66,8 @@ fn filter_line(args: &[&[u8]], may_compact: bool) -> Option<Vec<Vec<u8>>> {
     }
 }
 
-/// The items may give another filter at the replica: if it is full, or if their order decides which layer gets them.
+/// The items may give another filter at the replica: if it is full, or if their order decides which layer
+/// gets them.
 fn added_items(key: &[u8], old: &Bloom, new: &Bloom, effects: &[Effect]) -> Option<Vec<Vec<Vec<u8>>>> {
     let (mut copy, mut lines) = (old.clone(), Vec::new());
     for effect in effects.iter().filter(|effect| effect.op() == Op::BloomAdd) {

@@ -1,5 +1,5 @@
-//! Translates the change of a stream into Redis commands. IDs, trimming and deliveries depend on time and on the stream's internal layout,
-//! so stream commands are never forwarded verbatim.
+//! Translates the change of a stream into Redis commands. IDs, trimming and deliveries depend on time and on
+//! the stream's internal layout, so stream commands are never forwarded verbatim.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use super::member_ttl::AT_ONCE;
 use super::translate::KeyWriter;
 use crate::command::Change;
 
-/// Writes the commands that turn `old` into `new`. `change` and `args` are those of the original command, and narrow the search. Returns
-/// false if no commands can do it.
+/// Writes the commands that turn `old` into `new`. `change` and `args` are those of the original command, and
+/// narrow the search. Returns false if no commands can do it.
 pub(super) fn difference(
     key_writer: &mut KeyWriter<'_>,
     change: Change,
@@ -38,7 +38,8 @@ pub(super) fn difference(
     }
     let Some(gone) = (old.len() + added).checked_sub(new.len()) else { return false };
     let has_deleted = gone > 0 && removed(key_writer, args, old, new, gone);
-    // XDEL raises the replica's highest deleted ID, which a trim does not. XSETID can lower it to 0-1, but not to 0-0.
+    // XDEL raises the replica's highest deleted ID, which a trim does not. XSETID can lower it to 0-1, but
+    // not to 0-0.
     let lowest = StreamId::new(0, has_deleted.into());
     let counts = (new.last_id(), new.entries_added(), new.max_deleted_id().max(lowest));
     if has_deleted
@@ -55,7 +56,8 @@ fn named_ids(args: &[&[u8]]) -> BTreeSet<StreamId> {
     args.iter().filter_map(|arg| StreamId::parse(arg, 0)).collect()
 }
 
-/// Writes the removal of `gone` entries: XTRIM for those at the front, XDEL for the others. Returns whether there was an XDEL.
+/// Writes the removal of `gone` entries: XTRIM for those at the front, XDEL for the others. Returns whether
+/// there was an XDEL.
 pub(crate) fn removed(
     key_writer: &mut KeyWriter<'_>,
     args: &[&[u8]],
@@ -127,7 +129,8 @@ pub(crate) fn group_difference(
         let (is_in_stream, was_pending) = (has_entry(id), old.pending(id).is_some());
         let [id, time, count] =
             [id.to_string(), pending.delivered_ms.to_string(), pending.deliveries.to_string()];
-        // XCLAIM would drop an ID whose entry is gone. Without XNACK, the replica leaves it with its previous consumer.
+        // XCLAIM would drop an ID whose entry is gone. Without XNACK, the replica leaves it with its previous
+        // consumer.
         if !is_in_stream {
             if !was_pending && key_writer.journal.deferred.is_none() {
                 return false;
@@ -151,7 +154,8 @@ pub(crate) fn group_difference(
     true
 }
 
-/// The IDs whose pending state has changed. For the common commands this avoids a scan of the whole pending list.
+/// The IDs whose pending state has changed. For the common commands this avoids a scan of the whole pending
+/// list.
 fn changed_deliveries(change: Change, args: &[&[u8]], old: &Group, new: &Group) -> BTreeSet<StreamId> {
     let facts = |pending: &Pending| (pending.owner.clone(), pending.delivered_ms, pending.deliveries);
     let differs = |id: &StreamId| old.pending(*id).map(facts) != new.pending(*id).map(facts);

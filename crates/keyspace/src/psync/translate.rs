@@ -89,8 +89,8 @@ impl WriteCtx<'_> {
 }
 
 impl Keyspace {
-    /// Whether a replica sees the keys of a command as this keyspace does. A replica keeps expired keys and members until its primary
-    /// deletes them.
+    /// Whether a replica sees the keys of a command as this keyspace does. A replica keeps expired keys and
+    /// members until its primary deletes them.
     fn is_replicated_exactly(&self, db: usize, args: &[&[u8]]) -> bool {
         let (table, now_ms) = (&self.databases[db].table, self.meta.time_ms);
         keys_of(args).filter_map(|key| table.get(self.settings.rules.hash(key), key)).all(|record| {
@@ -143,7 +143,8 @@ impl Keyspace {
         }
     }
 
-    /// Makes Redis replicas receive the whole value from the current command, which has stopped at a limit that Redis lacks.
+    /// Makes Redis replicas receive the whole value from the current command, which has stopped at a limit
+    /// that Redis lacks.
     pub(crate) fn replicate_whole_value(&mut self) {
         if let Some(journal) = self.observers.journal.as_deref_mut() {
             journal.needs_whole_value = true;
@@ -253,7 +254,8 @@ impl KeyWriter<'_> {
         }
     }
 
-    /// Writes the change of a key as a delta. Returns false if the whole value must be sent. `moved` are the members of [`Psync::MoveRange`].
+    /// Writes the change of a key as a delta. Returns false if the whole value must be sent. `moved` are the
+    /// members of [`Psync::MoveRange`].
     fn difference(
         &mut self,
         cause: &mut Cause<'_>,

@@ -1,4 +1,5 @@
-//! In which region a command may run. The session routes by this, and apply checks it again, because the table may have changed meanwhile.
+//! In which region a command may run. The session routes by this, and apply checks it again, because the
+//! table may have changed meanwhile.
 
 use std::sync::Arc;
 
@@ -24,22 +25,26 @@ use crate::state::regions::table::{Destination, Placement, SLOTS, Scope, Service
 const STREAM_SEQUENCES: u64 = 1_000_000;
 
 const TOO_MANY_EFFECTS: CommandError = CommandError::fixed(
-    "CLUSTERDOWN OVERLOADED the command was not applied: the writes before it have produced too many changes for the other regions. Try again",
+    "CLUSTERDOWN OVERLOADED the command was not applied: the writes before it have produced too many changes \
+     for the other regions. Try again",
 );
 const JOINING: CommandError =
     CommandError::fixed("LOADING this region is loading its first copy of the data. Nothing was applied");
 const REMOVED: CommandError = CommandError::fixed(
-    "CLUSTERDOWN REGION the command was not applied: this region was removed from its group. See QUORATE REGION JOIN and LEAVE",
+    "CLUSTERDOWN REGION the command was not applied: this region was removed from its group. See QUORATE \
+     REGION JOIN and LEAVE",
 );
 const FORKED: CommandError = CommandError::fixed(
-    "CLUSTERDOWN REGION the command was not applied: this region was recovered or rolled back, and is no member of its group until it joins again. See QUORATE REGION JOIN and LEAVE",
+    "CLUSTERDOWN REGION the command was not applied: this region was recovered or rolled back, and is no \
+     member of its group until it joins again. See QUORATE REGION JOIN and LEAVE",
 );
 const MOVING: CommandError = CommandError::fixed(
     "CLUSTERDOWN REGION the command was not applied: the writers of its keys are changing",
 );
 const NO_COMMON_WRITER: CommandError = CommandError::fixed("CROSSREGION no region writes all of these keys");
 const NO_HOME: CommandError = CommandError::fixed(
-    "NOHOME locks, job queues, sagas and consumer groups need a key with one writer: see QUORATE REGION WRITERS",
+    "NOHOME locks, job queues, sagas and consumer groups need a key with one writer: see QUORATE REGION \
+     WRITERS",
 );
 const FILTER_HAS_NO_HOME: CommandError = CommandError::fixed(
     "NOHOME cuckoo filters and BF.LOADCHUNK need a key with one writer: see QUORATE REGION WRITERS",
@@ -105,7 +110,8 @@ impl Placement {
         }
     }
 
-    /// Whether a command uses something that every region has a copy of: a shared key, the users or the functions.
+    /// Whether a command uses something that every region has a copy of: a shared key, the users or the
+    /// functions.
     #[must_use]
     pub fn uses_copies(&self, command: &'static Command, args: &[&[u8]]) -> bool {
         let (command, mut keys) = subject(command, args);
@@ -221,7 +227,8 @@ impl Keyspace {
         match inner.effects.change {
             Change::SwapDb => return Err(NO_SWAP),
             _ if inner.has(Props::CREATES_ANY_KEY) && !writes_all() => return Err(FOREIGN_KEYS),
-            // A node applies the users of its configuration file at its start. Outside of the primary region the handler skips them.
+            // A node applies the users of its configuration file at its start. Outside of the primary region
+            // the handler skips them.
             _ if inner.secrets == Secrets::AclRules && user == NODE_USER => return Ok(()),
             _ if !inner.has(Props::PRIMARY_REGION) && keys.clone().next().is_none() => return Ok(()),
             _ => {}
@@ -244,8 +251,8 @@ impl Keyspace {
         if lacks_home || shares_claims { Err(error) } else { Ok(()) }
     }
 
-    /// Called before a transaction with these command lines and watched keys. Returns an error unless all of it may run in this region
-    /// now.
+    /// Called before a transaction with these command lines and watched keys. Returns an error unless all of
+    /// it may run in this region now.
     pub(crate) fn refuses_transaction<'a>(
         &mut self,
         lines: impl Iterator<Item = &'a [&'a [u8]]>,
@@ -287,8 +294,8 @@ impl Keyspace {
         self.placement().is_none_or(|placement| placement.may_write(key))
     }
 
-    /// Whether this cluster may choose a key for eviction. Nothing tells whether a region that is cut off uses a shared key, so only a key
-    /// that it cannot have is evicted meanwhile (R172).
+    /// Whether this cluster may choose a key for eviction. Nothing tells whether a region that is cut off
+    /// uses a shared key, so only a key that it cannot have is evicted meanwhile (R172).
     #[must_use]
     pub fn may_evict(&self, db: usize, key: &[u8]) -> bool {
         let is_new = |regions: &Regions| {
@@ -316,7 +323,8 @@ impl Keyspace {
             || is_injected(Bug::JobsRunInEveryRegion)
     }
 
-    /// The lowest ID that this region gives a new entry of a shared stream now. IDs then sort as their effects do.
+    /// The lowest ID that this region gives a new entry of a shared stream now. IDs then sort as their
+    /// effects do.
     pub(crate) fn first_stream_id(&self, key: &[u8]) -> Option<StreamId> {
         let placement = self.placement().filter(|placement| placement.is_shared(key))?;
         Some(StreamId::new(self.time_ms(), u64::from(placement.me) * STREAM_SEQUENCES))
@@ -330,7 +338,8 @@ impl Keyspace {
         })
     }
 
-    /// The source of the script that an EVALSHA names, if this region has it. Regions do not share their script caches.
+    /// The source of the script that an EVALSHA names, if this region has it. Regions do not share their
+    /// script caches.
     #[must_use]
     pub fn script_source(&self, args: &[&[u8]]) -> Option<Arc<[u8]>> {
         let args = unwrap_once(args);

@@ -1,7 +1,8 @@
 //! Charges a command for the effects that its region records (R217).
 //!
-//! An effect stays in the history of its key and in a changeset, whatever becomes of the key. Effects are charged after their command, which
-//! stops a loop. A single command can have a whole value as its effect, so it is checked before it runs, too.
+//! An effect stays in the history of its key and in a changeset, whatever becomes of the key. Effects are
+//! charged after their command, which stops a loop. A single command can have a whole value as its effect, so
+//! it is checked before it runs, too.
 
 use quorate_data::error::CommandError;
 use quorate_data::small_bytes::SmallBytes;
@@ -44,7 +45,8 @@ impl Recorded {
     }
 }
 
-/// Whether a value consists of several collections. Its size is counted, and its changes are found by a comparison.
+/// Whether a value consists of several collections. Its size is counted, and its changes are found by a
+/// comparison.
 pub(super) fn is_nested(value: &Value) -> bool {
     matches!(value, Value::Stream(_) | Value::Queue(_))
 }
@@ -74,7 +76,8 @@ impl WriteCtx<'_> {
         }
     }
 
-    /// Refuses a command if the host has no room for the effects with its arguments and with the values that it builds or moves.
+    /// Refuses a command if the host has no room for the effects with its arguments and with the values that
+    /// it builds or moves.
     pub(super) fn check_room_for_values(
         &mut self,
         command: &'static Command,
@@ -103,8 +106,8 @@ impl WriteCtx<'_> {
         Ok(())
     }
 
-    /// In a region, refuses to remove `count` elements of a key if the host has no room for an effect that names each. Call it before visiting them:
-    /// a refused command pays for no reply.
+    /// In a region, refuses to remove `count` elements of a key if the host has no room for an effect that
+    /// names each. Call it before visiting them: a refused command pays for no reply.
     #[inline]
     pub(crate) fn check_room_for_removal(&self, key: &[u8], count: usize) -> Result<(), CommandError> {
         if self.keyspace.observers.regions.is_none() || count <= 1 {

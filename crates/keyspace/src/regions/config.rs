@@ -1,5 +1,5 @@
-//! What the primary region decides for all regions: the region table, the users, the functions and the definitions of search indexes. A
-//! changeset carries all of them whenever one of them has changed.
+//! What the primary region decides for all regions: the region table, the users, the functions and the
+//! definitions of search indexes. A changeset carries all of them whenever one of them has changed.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::state::regions::changeset::to_bytes;
 use crate::state::regions::table::Table;
 use crate::state::snapshots::snapshot::put_library;
 
-/// The users and the libraries are in their snapshot encoding. The encoded catalog of search indexes follows the structure.
+/// The users and the libraries are in their snapshot encoding. The encoded catalog of search indexes follows
+/// the structure.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Config {
     pub(super) table: Table,

@@ -53,7 +53,8 @@ impl ConflictReport {
 }
 
 impl Keyspace {
-    /// Up to `count` conflicts of the list whose key `is_wanted` accepts, from an ID on or else from the oldest.
+    /// Up to `count` conflicts of the list whose key `is_wanted` accepts, from an ID on or else from the
+    /// oldest.
     ///
     /// # Errors
     /// If the conflict with that ID has left the list: the oldest ID in the list.
@@ -84,7 +85,8 @@ impl Keyspace {
         }
     }
 
-    /// Like [`Self::conflicts`], for a range of IDs among consecutive records. `first` is the ID of the first record.
+    /// Like [`Self::conflicts`], for a range of IDs among consecutive records. `first` is the ID of the first
+    /// record.
     ///
     /// # Errors
     /// If a record is missing or invalid.

@@ -1,5 +1,5 @@
-//! The first copy of a new region. A node of the primary region turns a snapshot into a sequence of items, and the new region puts them into
-//! its log in chunks of any size.
+//! The first copy of a new region. A node of the primary region turns a snapshot into a sequence of items,
+//! and the new region puts them into its log in chunks of any size.
 
 use quorate_data::error::CommandError;
 use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
@@ -25,7 +25,8 @@ const CONFIG: u8 = 2;
 const STATE: u8 = 3;
 /// A ONCE session, one of its results, or a capture. From cluster version 8 on.
 const NOTE: u8 = 4;
-/// An empty item if there are search indexes. A cluster below version 8 then refuses the copy, instead of omitting them.
+/// An empty item if there are search indexes. A cluster below version 8 then refuses the copy, instead of
+/// omitting them.
 const HAS_INDEXES: u8 = 5;
 
 const NOT_EMPTY: CommandError = CommandError::fixed(
@@ -36,7 +37,8 @@ const UNLISTED: CommandError = CommandError::fixed("TRYAGAIN this region is stil
 const INTERRUPTED: CommandError =
     CommandError::fixed("ERR another QUORATE REGION JOIN or LEAVE has interrupted this copy");
 
-/// Turns a snapshot of the primary region into the copy for a new region. It holds only the keys of one chunk.
+/// Turns a snapshot of the primary region into the copy for a new region. It holds only the keys of one
+/// chunk.
 pub struct RegionCopy {
     restore: Restore,
     region: RegionId,
@@ -77,7 +79,8 @@ impl RegionCopy {
         Ok(())
     }
 
-    /// Appends the end of the copy. Returns the snapshot's time, which the new region's clock must pass before it loads these bytes.
+    /// Appends the end of the copy. Returns the snapshot's time, which the new region's clock must pass
+    /// before it loads these bytes.
     ///
     /// # Errors
     /// If the snapshot is incomplete, or its state cannot seed the region.
@@ -234,7 +237,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Ends the copy. The effects of the source's open changeset are taken out again, because that changeset will arrive whole.
+    /// Ends the copy. The effects of the source's open changeset are taken out again, because that changeset
+    /// will arrive whole.
     fn start_as_region(&mut self, mut regions: Box<Regions>, source: RegionId) {
         let joining = self.observers.regions.take().unwrap_or_default();
         regions.conflicts = joining.conflicts;

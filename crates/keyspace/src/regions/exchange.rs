@@ -1,7 +1,9 @@
-//! The exchange: one log entry that closes this region's changeset, applies changesets of other regions, and folds.
+//! The exchange: one log entry that closes this region's changeset, applies changesets of other regions, and
+//! folds.
 //!
-//! When the unfolded effects exceed their limit because a region lags, the exchange takes a checkpoint and detaches that region. Once the
-//! region is heard again, a rebuild applies the changesets of all regions to a copy of the checkpoint, and then replaces the live state.
+//! When the unfolded effects exceed their limit because a region lags, the exchange takes a checkpoint and
+//! detaches that region. Once the region is heard again, a rebuild applies the changesets of all regions to a
+//! copy of the checkpoint, and then replaces the live state.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +33,8 @@ use crate::state::regions::{Link, MergeState, Phase, Regions, Target};
 use crate::state::storage::database::Database;
 use crate::state::storage::key::Key;
 
-/// A sweep visits at least this many keys. From cluster version 8 on, it visits fewer if the last one is less than `SWEEP_MS` ago.
+/// A sweep visits at least this many keys. From cluster version 8 on, it visits fewer if the last one is less
+/// than `SWEEP_MS` ago.
 const SWEEP_KEYS: u64 = 8192;
 const SWEEP_MS: u64 = 100;
 /// Folding an effect on a large key costs as much as visiting this many keys.
@@ -78,7 +81,8 @@ pub(super) struct Admission<'a> {
 }
 
 impl Admission<'_> {
-    /// Whether a changeset is valid, and this region's clock has passed it, so that later writes are ordered after it (R162).
+    /// Whether a changeset is valid, and this region's clock has passed it, so that later writes are ordered
+    /// after it (R162).
     pub(super) fn is_due(&self, header: &Header, table: &Table) -> bool {
         let (region, live_table) = (header.region, self.live.map_or(table, |live| &live.table));
         let is_member = if live_table.id > table.id { live_table } else { table }.member(region).is_some();
@@ -89,7 +93,8 @@ impl Admission<'_> {
                 && (header.closed_ms < self.now_ms || is_injected(Bug::ChangesetFromTheFuture))
     }
 
-    /// Whether a state takes a changeset now. Nobody reads a rebuild, so it takes the changesets of different regions in any order.
+    /// Whether a state takes a changeset now. Nobody reads a rebuild, so it takes the changesets of different
+    /// regions in any order.
     pub(super) fn admits(&self, progress: &Progress, header: &Header) -> bool {
         progress.is_next(header)
             && progress.is(header.region, Presence::Attached)
@@ -138,7 +143,8 @@ impl Regions {
         is_admitted
     }
 
-    /// A rebuild that has caught up with a region takes its changesets together with the live state, so that it stays caught up.
+    /// A rebuild that has caught up with a region takes its changesets together with the live state, so that
+    /// it stays caught up.
     fn offer_to_rebuild_too(&mut self, changeset: &Changeset, now_ms: u64, around: &mut Surroundings<'_>) {
         if self.rebuild.as_ref().is_some_and(|rebuild| !rebuild.is_overfull(self.core.history_bytes_max)) {
             self.offer(Target::Rebuild, changeset, now_ms, around);
@@ -206,16 +212,19 @@ impl Regions {
         }
     }
 
-    /// Called when the live state follows a new table. A rebuild may contain changesets that the table makes void.
+    /// Called when the live state follows a new table. A rebuild may contain changesets that the table makes
+    /// void.
     pub(super) fn table_changed(&mut self) {
         self.core.required.clear();
         self.discarded.extend(self.rebuild.take());
     }
 
-    /// Advances the fold points and sweeps. Returns whether the rebuild has left old effects that it could fold.
+    /// Advances the fold points and sweeps. Returns whether the rebuild has left old effects that it could
+    /// fold.
     ///
-    /// A key that is missing and at rest needs no history in any state. From cluster version 8 on the checkpoint and the rebuild drop
-    /// theirs, so that a key that has come and gone in a partition leaves nothing.
+    /// A key that is missing and at rest needs no history in any state. From cluster version 8 on the
+    /// checkpoint and the rebuild drop theirs, so that a key that has come and gone in a partition leaves
+    /// nothing.
     fn fold(&mut self, around: &Surroundings<'_>, keys_min: u64) -> bool {
         let Self { core, live, checkpoint, rebuild, conflicts, bases, follows_merge_rules: prunes, .. } =
             self;
@@ -279,8 +288,8 @@ impl Regions {
         })
     }
 
-    /// Replaces the live state by the rebuild, if that has caught up. Returns whether the keys must be installed at once, because the
-    /// rebuild may have changed keys that are homed here.
+    /// Replaces the live state by the rebuild, if that has caught up. Returns whether the keys must be
+    /// installed at once, because the rebuild may have changed keys that are homed here.
     fn finish_rebuild(&mut self, now_ms: u64) -> Option<bool> {
         let is_due = self.has_rebuild_caught_up() && self.installing.is_none();
         let mut rebuild = self.rebuild.take_if(|_| is_due)?;

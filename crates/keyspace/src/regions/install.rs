@@ -1,7 +1,8 @@
 //! Gives keys the values that their histories have.
 //!
-//! A finished rebuild may change millions of keys, so exchanges install it in slices. Until then a key is *outdated*: its history has the
-//! right value. No command on a key sees that (R171). Apply first installs the keys of a command, and a read runs on a copy of its keys.
+//! A finished rebuild may change millions of keys, so exchanges install it in slices. Until then a key is
+//! *outdated*: its history has the right value. No command on a key sees that (R171). Apply first installs
+//! the keys of a command, and a read runs on a copy of its keys.
 
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
@@ -94,7 +95,8 @@ impl Keyspace {
         self.change_separately(|keyspace| keyspace.update_keys(lagging));
     }
 
-    /// For a read outside of apply: a keyspace whose database 0 has the keys of the command, if one of them is outdated.
+    /// For a read outside of apply: a keyspace whose database 0 has the keys of the command, if one of them
+    /// is outdated.
     #[inline(never)]
     pub(crate) fn merged_copy(
         &self,
@@ -183,8 +185,9 @@ impl Keyspace {
         self.observers.journal = lost_writes.or(self.observers.journal.take());
     }
 
-    /// Changes a value in place, so that the history and the Redis replicas count the change and not the key. `is_exact`: the `effects`
-    /// have turned the old value into the new one. Otherwise they name at least the members that differ.
+    /// Changes a value in place, so that the history and the Redis replicas count the change and not the key.
+    /// `is_exact`: the `effects` have turned the old value into the new one. Otherwise they name at least the
+    /// members that differ.
     fn edit_from_region(
         &mut self,
         KeyId { hash, db, key }: KeyId<'_>,
@@ -220,7 +223,8 @@ impl Keyspace {
         if self.observers.journal.is_none() {
             return;
         }
-        // Redis rounds floats and lays out a HyperLogLog in its own way, and LSET names a position that may have moved.
+        // Redis rounds floats and lays out a HyperLogLog in its own way, and LSET names a position that may
+        // have moved.
         let is_portable =
             |effect: &Effect| !matches!(effect.op(), Op::IncrByFloat | Op::PfAdd | Op::LReplace | Op::Ttl);
         if let Some(lines) = module_lines {
@@ -258,7 +262,8 @@ impl Keyspace {
     }
 }
 
-/// The size of a value that a short effect can make large. The effects on other types contain all that they add.
+/// The size of a value that a short effect can make large. The effects on other types contain all that they
+/// add.
 fn built_bytes(value: &Value) -> u64 {
     match value {
         Value::String(_) | Value::Json(_) | Value::Bloom(_) | Value::Cuckoo(_) => value.size().memory,

@@ -77,7 +77,8 @@ impl Table {
     fn add(&mut self, NewRegion { name, cluster, addresses }: NewRegion) -> Result<RegionId, CommandError> {
         if self.id_of(&name).is_ok() {
             return Err(refusal(format_args!(
-                "there is already a region {name}: choose another name, or first remove that region with QUORATE REGION TAKEOVER or REMOVE"
+                "there is already a region {name}: choose another name, or first remove that region with \
+                 QUORATE REGION TAKEOVER or REMOVE"
             )));
         }
         if self.members.len() >= REGIONS_MAX {
@@ -106,7 +107,8 @@ impl Progress {
     fn check_settled(&self, me: RegionId, except: Option<RegionId>) -> Result<(), CommandError> {
         self.unconfirmed(me).find(|region| Some(*region) != except).map_or(Ok(()), |region| {
             Err(CommandError::new(format!(
-                "TRYAGAIN region {} has not confirmed the last change of the region table. Nothing was changed",
+                "TRYAGAIN region {} has not confirmed the last change of the region table. Nothing was \
+                 changed",
                 self.peers[&region].name
             )))
         })
@@ -139,7 +141,8 @@ impl Progress {
                 }
                 if table.rules.0.len() > PREFIXES_MAX || prefix.len() > PREFIX_BYTES_MAX {
                     return Err(refusal(format_args!(
-                        "the table has at most {PREFIXES_MAX} prefixes, each of at most {PREFIX_BYTES_MAX} bytes"
+                        "the table has at most {PREFIXES_MAX} prefixes, each of at most {PREFIX_BYTES_MAX} \
+                         bytes"
                     )));
                 }
                 self.check_settled(me, None)?;
@@ -162,7 +165,8 @@ impl Progress {
                     && !is_injected(Bug::RemovalTakesHomedKeys)
                 {
                     return Err(refusal(format_args!(
-                        "region {name} may still write keys: take it out of QUORATE REGION WRITERS first, or use TAKEOVER if it is lost"
+                        "region {name} may still write keys: take it out of QUORATE REGION WRITERS first, or \
+                         use TAKEOVER if it is lost"
                     )));
                 }
                 self.check_settled(me, Some(region))?;
@@ -295,7 +299,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Called in the first entry of a timeline. It may lack changesets that this region has sent or confirmed (R206).
+    /// Called in the first entry of a timeline. It may lack changesets that this region has sent or confirmed
+    /// (R206).
     pub(crate) fn end_membership_at_fork(&mut self) {
         let member =
             self.regions().filter(|regions| regions.exchanges() && !is_injected(Bug::ForkedRegionServes));
@@ -304,7 +309,8 @@ impl Keyspace {
         }
     }
 
-    /// The jobs and captures that a change of the table would stop, each as a phrase. It looks at a limited number of jobs with CALL.
+    /// The jobs and captures that a change of the table would stop, each as a phrase. It looks at a limited
+    /// number of jobs with CALL.
     #[must_use]
     pub fn stopped_by(&self, change: &Change) -> Vec<String> {
         const JOBS_MAX: usize = 20_000;

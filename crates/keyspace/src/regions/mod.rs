@@ -1,5 +1,5 @@
-//! Active-active regions: separate clusters that exchange the effects of their writes. A key holds what one server would hold after running
-//! the effects of all regions in timestamp order.
+//! Active-active regions: separate clusters that exchange the effects of their writes. A key holds what one
+//! server would hold after running the effects of all regions in timestamp order.
 //!
 //! The state is in `state::regions`. The node changes it only with a [`Request`] in a log entry.
 //!
@@ -53,7 +53,8 @@ pub use plan::{Inbox, Inboxes, Plan};
 pub use status::{Position, RegionReport};
 pub use void::VoidWrites;
 
-/// The name of the internal command. Its arguments are an encoded [`Request`], and the byte strings that the request describes.
+/// The name of the internal command. Its arguments are an encoded [`Request`], and the byte strings that the
+/// request describes.
 pub const COMMAND: &[u8] = b"\0region";
 
 /// The error in a cluster that is no region.
@@ -113,7 +114,8 @@ impl Keyspace {
         self.change_separately(|keyspace| keyspace.install_next(usize::MAX));
     }
 
-    /// Ends the membership in a group of regions. Outside of apply, call it only on a state that will seed a new cluster (R154).
+    /// Ends the membership in a group of regions. Outside of apply, call it only on a state that will seed a
+    /// new cluster (R154).
     pub fn forget_regions(&mut self) {
         self.finish_merge();
         if let Some(regions) = self.observers.regions.take() {

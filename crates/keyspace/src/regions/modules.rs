@@ -29,7 +29,8 @@ pub(super) fn event_of(effect: &Effect) -> Option<(NotifyFlags, &'static str)> {
     }
 }
 
-/// Turns increments and appends into their results. Two of them would combine, although the filter may have admitted only one.
+/// Turns increments and appends into their results. Two of them would combine, although the filter may have
+/// admitted only one.
 fn replace_additions(changes: &mut [PathChange], new: &Value) {
     for PathChange { names, change } in changes {
         if matches!(change, Change::Increment(_) | Change::AppendText(_) | Change::Append(_))

@@ -1,4 +1,5 @@
-//! Sends and adopts what regions share beside their keys: Pub/Sub messages, the results of ONCE, and the settings of captures.
+//! Sends and adopts what regions share beside their keys: Pub/Sub messages, the results of ONCE, and the
+//! settings of captures.
 
 use quorate_inject::{Bug, is_injected};
 
@@ -78,7 +79,8 @@ impl Keyspace {
         }
     }
 
-    /// Called when the setting of the capture into a key has changed. Each region has it, and the home of the key acts on it.
+    /// Called when the setting of the capture into a key has changed. Each region has it, and the home of the
+    /// key acts on it.
     pub(crate) fn send_capture(&mut self, db: usize, key: &[u8]) {
         if self.is_home_of(key) {
             let name = Capture::name(db, key);
@@ -138,7 +140,8 @@ impl Keyspace {
         }
     }
 
-    /// Whether this region has never had a session. It must not open one again that it has dropped with its results.
+    /// Whether this region has never had a session. It must not open one again that it has dropped with its
+    /// results.
     fn is_new_session(&mut self, token: u64) -> bool {
         let Some(regions) = &mut self.observers.regions else { return false };
         let core = &mut regions.core;

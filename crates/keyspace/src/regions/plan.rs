@@ -1,4 +1,5 @@
-//! Chooses the changesets for the next exchange. The leader does this outside of apply, on the changesets that it has fetched.
+//! Chooses the changesets for the next exchange. The leader does this outside of apply, on the changesets
+//! that it has fetched.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -64,7 +65,8 @@ impl<'a> Forecast<'a> {
         self.progress.peers.keys().filter_map(|region| self.next_of(*region))
     }
 
-    /// Chooses changesets until the exchange is full. The region that lags most goes first, so that the fold point advances.
+    /// Chooses changesets until the exchange is full. The region that lags most goes first, so that the fold
+    /// point advances.
     fn fill(&mut self, plan: &mut Plan, admission: &Admission<'_>, may_go: impl Fn(&Self, RegionId) -> bool) {
         loop {
             let ready = self
@@ -110,7 +112,8 @@ impl Regions {
         open.map(|(place, peer)| (place, peer.received.0 + 1)).collect()
     }
 
-    /// Whether a changeset has the next number of its region, but follows another changeset than the one that was applied.
+    /// Whether a changeset has the next number of its region, but follows another changeset than the one that
+    /// was applied.
     #[must_use]
     pub fn contradicts(&self, changeset: &Changeset) -> bool {
         let (progress, header) = (&self.live.progress, &changeset.header);
@@ -118,8 +121,8 @@ impl Regions {
             && !progress.is_next(header)
     }
 
-    /// Plans an exchange at `now_ms`. The caller completes [`Plan::exchange`]. From cluster version 8 on, a rebuild gets about
-    /// `rebuild_bytes`, and twice what the live state gets.
+    /// Plans an exchange at `now_ms`. The caller completes [`Plan::exchange`]. From cluster version 8 on, a
+    /// rebuild gets about `rebuild_bytes`, and twice what the live state gets.
     #[must_use]
     pub fn plan(&self, inboxes: &Inboxes, now_ms: u64, rebuild_bytes: usize) -> Plan {
         let (mut plan, me, mut required) = (Plan::default(), self.core.me, self.core.required.clone());
@@ -193,7 +196,8 @@ impl Regions {
         plan
     }
 
-    /// Offers the changesets of members that depend on changesets of a removed region. Apply learns from them that those are valid.
+    /// Offers the changesets of members that depend on changesets of a removed region. Apply learns from them
+    /// that those are valid.
     fn announce_required(&self, forecast: &Forecast<'_>, required: &mut Vector, plan: &mut Plan) {
         let is_member = |region: RegionId| self.live.progress.table.member(region).is_some();
         for next in forecast.candidates().filter(|next| is_member(next.region())) {
@@ -208,8 +212,8 @@ impl Regions {
         }
     }
 
-    /// For each region, the changesets that this node must keep: those after the first number, up to the second. A member may still ask
-    /// for them, or a rebuild.
+    /// For each region, the changesets that this node must keep: those after the first number, up to the
+    /// second. A member may still ask for them, or a rebuild.
     #[must_use]
     pub fn retained(&self) -> BTreeMap<RegionId, (u64, u64)> {
         let progress = &self.live.progress;

@@ -75,13 +75,15 @@ impl Regions {
         })
     }
 
-    /// Whether a position is known to belong to another history of a region than the one that this region has (R206).
+    /// Whether a position is known to belong to another history of a region than the one that this region has
+    /// (R206).
     #[must_use]
     pub fn has_other_history(&self, region: RegionId, position: Position) -> bool {
         self.peers_of(region).any(|peer| peer.contradicts(position.closed))
     }
 
-    /// Whether one of these changesets of a region is known to follow a pause, as the first one after a rollback does.
+    /// Whether one of these changesets of a region is known to follow a pause, as the first one after a
+    /// rollback does.
     #[must_use]
     pub fn has_paused(&self, region: RegionId, numbers: std::ops::RangeInclusive<u64>) -> bool {
         self.peers_of(region).flat_map(|peer| &peer.pauses).any(|pause| numbers.contains(&pause.number))
@@ -209,7 +211,8 @@ impl Regions {
         (next_void <= self.live.progress.number_of(self.core.me)).then_some(next_void)
     }
 
-    /// Whether this region takes part in exchanges: it has its first copy, and has not learned that it was removed.
+    /// Whether this region takes part in exchanges: it has its first copy, and has not learned that it was
+    /// removed.
     #[must_use]
     pub fn exchanges(&self) -> bool {
         matches!(self.core.phase, Phase::Active)
@@ -221,7 +224,8 @@ impl Regions {
         matches!(self.core.phase, Phase::Removed { .. })
     }
 
-    /// Whether this region has ended its membership by itself, and does not know yet which of its changesets the others have.
+    /// Whether this region has ended its membership by itself, and does not know yet which of its changesets
+    /// the others have.
     #[must_use]
     pub fn has_forked(&self) -> bool {
         matches!(self.core.phase, Phase::Removed { next_void: u64::MAX })
@@ -246,7 +250,8 @@ impl Regions {
             && !is_injected(Bug::EvictsWithoutAsking)
     }
 
-    /// Whether the writes of another member arrive several seconds late. Its changesets then take memory for a while.
+    /// Whether the writes of another member arrive several seconds late. Its changesets then take memory for
+    /// a while.
     #[must_use]
     pub fn is_catching_up(&self) -> bool {
         const LAG_MS: u64 = 3000;
@@ -275,7 +280,8 @@ impl Regions {
         self.live.progress.peers.contains_key(&region) && !self.is_member(region)
     }
 
-    /// The regions that were removed in the last 30 days and whose names no member has, each with its last addresses.
+    /// The regions that were removed in the last 30 days and whose names no member has, each with its last
+    /// addresses.
     #[must_use]
     pub fn former_members(&self) -> Vec<(RegionId, String, Vec<String>)> {
         let progress = &self.live.progress;

@@ -63,8 +63,8 @@ impl Region {
         }
     }
 
-    /// That of a command with these arguments, and whether its effects are conditional. `has_read`: it follows a read in its script or
-    /// transaction.
+    /// That of a command with these arguments, and whether its effects are conditional. `has_read`: it
+    /// follows a read in its script or transaction.
     fn current(effects: &Effects, args: &[&[u8]], has_read: bool) -> (Self, bool) {
         let has_condition = || effects.option_at(args, |word| CONDITIONS.contains(&word)).is_some();
         let is_conditional = match effects.merge {
@@ -144,7 +144,8 @@ pub(super) struct KeyEffects<'a> {
     /// The key's expiry time after the command.
     expiry_ms: u64,
     pub(super) is_conditional: bool,
-    /// The same, also for a homed key. The replay of void writes needs that for the values and the TTLs of locks.
+    /// The same, also for a homed key. The replay of void writes needs that for the values and the TTLs of
+    /// locks.
     has_condition: bool,
     follows_merge_rules: bool,
     /// See [`NOT_REPLAYED`].
@@ -208,7 +209,8 @@ impl<'a> Cause<'a> {
         }
     }
 
-    /// The members that a command of [`Region::Ranks`], or a move of named members, has taken from any of its keys.
+    /// The members that a command of [`Region::Ranks`], or a move of named members, has taken from any of its
+    /// keys.
     pub(super) fn moved_members<'k>(
         &self,
         keys: impl Iterator<Item = (&'k Touched, Option<&'k Record>)>,
@@ -233,8 +235,8 @@ impl<'a> Cause<'a> {
         ranges.map(<[u8]>::to_vec).collect()
     }
 
-    /// Whether the lost-writes file repeats the change of a key. No token of a removed region is valid, the target captures changes
-    /// itself, and a note has the command that configures a stream.
+    /// Whether the lost-writes file repeats the change of a key. No token of a removed region is valid, the
+    /// target captures changes itself, and a note has the command that configures a stream.
     fn is_replayed(
         &self,
         key: &Touched,

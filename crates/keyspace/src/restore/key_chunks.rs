@@ -1,7 +1,9 @@
-//! The keys of a restored cluster that starts without them. They travel in chunks, as the arguments of `QUORATE LOAD`.
+//! The keys of a restored cluster that starts without them. They travel in chunks, as the arguments of
+//! `QUORATE LOAD`.
 //!
-//! A chunk has the steps of a slot migration, so keys keep their encodings, locks and job owners, and cause no notifications or captures.
-//! A checksum of the chunk and its number follows. An empty chunk ends the sequence.
+//! A chunk has the steps of a slot migration, so keys keep their encodings, locks and job owners, and cause
+//! no notifications or captures. A checksum of the chunk and its number follows. An empty chunk ends the
+//! sequence.
 
 use quorate_data::value::Value;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -11,7 +13,8 @@ use crate::state::keyspace::Keyspace;
 use crate::state::snapshots::contents::put_whole;
 use crate::state::storage::database::Database;
 
-/// The setting of a cluster that waits for keys: the ID of the restore, a space, and the number of the next chunk.
+/// The setting of a cluster that waits for keys: the ID of the restore, a space, and the number of the next
+/// chunk.
 pub const PENDING_KEYS_SETTING: &str = "restore.keys";
 
 /// Appends the checksum to the steps of chunk `number`.
@@ -51,7 +54,8 @@ pub fn progress_step(id: &[u8], next: Option<u64>) -> Vec<u8> {
 }
 
 impl Keyspace {
-    /// Removes all keys from a state that will seed a new cluster. Calls `f` with the step that stores each, and whether it is a queue.
+    /// Removes all keys from a state that will seed a new cluster. Calls `f` with the step that stores each,
+    /// and whether it is a queue.
     ///
     /// # Errors
     /// The first error of `f`.

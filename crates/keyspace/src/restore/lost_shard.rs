@@ -12,8 +12,9 @@ use crate::state::storage::table::VERSION_MAX;
 const LOST_VERSIONS: u64 = 1 << 40;
 
 impl Keyspace {
-    /// A state of `shard` that owns its slots in `slot_map` and has no keys. It gets the parameters, users and functions of this state,
-    /// which must be that of shard 0. It has no ONCE sessions, because the results that they need are lost.
+    /// A state of `shard` that owns its slots in `slot_map` and has no keys. It gets the parameters, users
+    /// and functions of this state, which must be that of shard 0. It has no ONCE sessions, because the
+    /// results that they need are lost.
     #[must_use]
     pub fn empty_shard(&self, shard: usize, slot_map: &SlotMap) -> Self {
         let Meta { level, version, time_ms, hash_key, cluster_id, last_token, .. } = self.meta;
@@ -55,7 +56,8 @@ impl Keyspace {
         empty
     }
 
-    /// Before a [merge](Self::merge): installs the slot map of a migration whose commit record is lost. All keys stay.
+    /// Before a [merge](Self::merge): installs the slot map of a migration whose commit record is lost. All
+    /// keys stay.
     pub fn adopt_slot_map(&mut self, slot_map: &SlotMap) {
         self.set_metadata(SLOT_MAP_SETTING, Some(slot_map.to_string().as_bytes()));
     }

@@ -1,4 +1,5 @@
-//! Merges the keyspaces of all shards into one, to seed a new cluster. Never use it on states that follow a log.
+//! Merges the keyspaces of all shards into one, to seed a new cluster. Never use it on states that follow a
+//! log.
 
 use quorate_data::value::Value;
 
@@ -34,7 +35,8 @@ pub enum MergeError {
 }
 
 impl Keyspace {
-    /// Resolves a transaction and releases its locks. If it has committed, pass its commit time and its writes for this shard.
+    /// Resolves a transaction and releases its locks. If it has committed, pass its commit time and its
+    /// writes for this shard.
     pub fn resolve_txn(&mut self, tid: TxnId, part: Option<(u64, &[u8])>) {
         self.begin_command();
         match part.map(|(time_ms, steps)| (time_ms, steps, commit_order(steps))) {
@@ -80,8 +82,9 @@ impl Keyspace {
         (0..newest.count()).find(is_behind).map_or(Ok(()), |shard| Err(MergeError::Behind(shard)))
     }
 
-    /// Merges the other shards into shard 0, which becomes the only shard. All transactions must be [resolved](Self::resolve_txn) first. The
-    /// resulting index and digest equal what QUORATE DIGEST reports for all shards together.
+    /// Merges the other shards into shard 0, which becomes the only shard. All transactions must be
+    /// [resolved](Self::resolve_txn) first. The resulting index and digest equal what QUORATE DIGEST reports
+    /// for all shards together.
     ///
     /// # Errors
     /// If a shard is missing, or the states are from inconsistent points in time.
@@ -127,8 +130,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Takes over what only a shard with slots knows: which captures into its keys have ended, and its ONCE results. A session that it has
-    /// dropped is dropped here too.
+    /// Takes over what only a shard with slots knows: which captures into its keys have ended, and its ONCE
+    /// results. A session that it has dropped is dropped here too.
     fn merge_owned_state(&mut self, other: &Self) {
         for capture in self.events.cdc.captures.clone().iter() {
             if other.owns(&capture.key) && other.capture_at(capture.db, &capture.key).is_none() {
@@ -142,8 +145,8 @@ impl Keyspace {
         });
     }
 
-    /// Merges the state other than keys. Users, functions and parameters are the same in all shards. Blocked clients are dropped, because
-    /// they are not clients of the new cluster.
+    /// Merges the state other than keys. Users, functions and parameters are the same in all shards. Blocked
+    /// clients are dropped, because they are not clients of the new cluster.
     fn take_rest_of(&mut self, other: &Self) {
         let (ours, theirs) = (&mut self.meta, &other.meta);
         ours.index += theirs.index;

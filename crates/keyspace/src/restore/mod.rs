@@ -1,7 +1,8 @@
 //! Rebuilds a keyspace from a snapshot. The bytes are untrusted, and may arrive in chunks of any size.
 //!
-//! `txn_locks` parses the two-phase commit state, `merge` combines the states of several shards, and `reload` implements DEBUG RELOAD.
-//! `outline` and `key_chunks` serve a restore that has one log in memory at a time. `lost_shard` replaces a shard without a copy.
+//! `txn_locks` parses the two-phase commit state, `merge` combines the states of several shards, and `reload`
+//! implements DEBUG RELOAD. `outline` and `key_chunks` serve a restore that has one log in memory at a time.
+//! `lost_shard` replaces a shard without a copy.
 
 pub(crate) mod key_chunks;
 mod lost_shard;
@@ -173,7 +174,8 @@ impl Restore {
         }
     }
 
-    /// Parses only the replicated settings from the start of a snapshot. Returns `None` if more bytes are needed.
+    /// Parses only the replicated settings from the start of a snapshot. Returns `None` if more bytes are
+    /// needed.
     ///
     /// # Errors
     /// If the bytes are not valid in a snapshot.

@@ -1,7 +1,7 @@
 //! The outline of a log: its two-phase commit state and commands, without any data.
 //!
-//! Where the logs of a cluster can be cut depends only on their outlines. A restore can therefore find that cut while it has at most one
-//! log's keys in memory.
+//! Where the logs of a cluster can be cut depends only on their outlines. A restore can therefore find that
+//! cut while it has at most one log's keys in memory.
 
 use quorate_resp::Protocol;
 
@@ -46,8 +46,8 @@ impl Keyspace {
         outline
     }
 
-    /// Applies an entry, and returns the payload that has the same effect on the outline. With `keeps_positions`, each element has a
-    /// counterpart.
+    /// Applies an entry, and returns the payload that has the same effect on the outline. With
+    /// `keeps_positions`, each element has a counterpart.
     pub fn apply_and_outline(
         &mut self,
         index: u64,

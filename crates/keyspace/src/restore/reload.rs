@@ -19,8 +19,8 @@ pub enum ReloadError {
 }
 
 impl Keyspace {
-    /// Restores a second keyspace from a snapshot of this one and compares the two. The time is linear in the contents, and memory use
-    /// doubles.
+    /// Restores a second keyspace from a snapshot of this one and compares the two. The time is linear in the
+    /// contents, and memory use doubles.
     ///
     /// # Errors
     /// If the snapshot cannot be restored or the two differ. Either is a bug.

@@ -1,4 +1,5 @@
-//! Parses the locks and outcomes of cross-shard transactions from a snapshot. The format is in `state::snapshot::txn_locks`.
+//! Parses the locks and outcomes of cross-shard transactions from a snapshot. The format is in
+//! `state::snapshot::txn_locks`.
 
 use quorate_data::varint::{take_array, take_bytes, take_varint};
 

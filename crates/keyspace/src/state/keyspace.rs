@@ -50,8 +50,8 @@ use crate::state::storage::table::Record;
 /// The default number of databases.
 pub const DATABASES_DEFAULT: usize = 16;
 
-/// The replicated setting for the number of databases. The node that bootstraps the cluster writes it before the first client command, so
-/// the log alone decides the number on every node.
+/// The replicated setting for the number of databases. The node that bootstraps the cluster writes it before
+/// the first client command, so the log alone decides the number on every node.
 pub const DATABASES_SETTING: &str = "config.databases";
 
 /// The replicated setting that selects the keyspace notifications.
@@ -98,7 +98,8 @@ pub struct Keyspace {
     pub(crate) budget: Budget,
     /// The free bytes of this host, or `u64::MAX` if they are unknown; not replicated.
     pub(super) free_memory: AtomicU64,
-    /// The keys that the running request has written, while the budget or [`crate::entry::growth`] needs them.
+    /// The keys that the running request has written, while the budget or [`crate::entry::growth`] needs
+    /// them.
     pub(crate) written: Option<WrittenKeys>,
     /// Whether the running command has changed anything.
     pub(super) changed: bool,
@@ -220,8 +221,8 @@ pub struct DatabaseStats {
     pub expires: usize,
 }
 
-/// Everything that needs the old value of a record before it changes: the snapshot scans, the undo log, the PSYNC journal, the read views,
-/// the history, and the state of an active-active region.
+/// Everything that needs the old value of a record before it changes: the snapshot scans, the undo log, the
+/// PSYNC journal, the read views, the history, and the state of an active-active region.
 #[derive(Debug, Default)]
 pub(crate) struct Observers {
     pub(crate) snapshot: Option<Box<Snapshot>>,
@@ -386,7 +387,8 @@ impl Keyspace {
         self.meta.term
     }
 
-    /// The log time: the timestamp of the last applied entry, in milliseconds since 1970. Keys expire by it (R2).
+    /// The log time: the timestamp of the last applied entry, in milliseconds since 1970. Keys expire by it
+    /// (R2).
     #[must_use]
     pub fn time_ms(&self) -> u64 {
         self.meta.time_ms
@@ -440,7 +442,8 @@ impl Keyspace {
         &self.meta.metadata
     }
 
-    /// Removes a setting from a state that will seed a new cluster. Never call it on a state that follows a log.
+    /// Removes a setting from a state that will seed a new cluster. Never call it on a state that follows a
+    /// log.
     pub fn remove_setting(&mut self, name: &str) {
         self.set_metadata(name, None);
     }
@@ -453,8 +456,8 @@ impl Keyspace {
         }
     }
 
-    /// A counter that increases with every change of the replicated settings, so that callers can poll cheaply. It restarts with each
-    /// keyspace.
+    /// A counter that increases with every change of the replicated settings, so that callers can poll
+    /// cheaply. It restarts with each keyspace.
     #[must_use]
     pub fn metadata_changes(&self) -> u64 {
         self.metadata_changes
@@ -522,9 +525,10 @@ impl Keyspace {
         self.databases.get(db).map_or(0, |database| database.mean_expiry_ms().saturating_sub(now_ms))
     }
 
-    /// The earliest log time, in milliseconds, at which a key or member expires or a timer fires. A key exists until an entry with that
-    /// time or a later one is applied. A result up to [`Keyspace::time_ms`] means that keys await reclaiming. `None` if nothing is due, if
-    /// a lock suspends expiry, or if active expiry is off (DEBUG SET-ACTIVE-EXPIRE 0).
+    /// The earliest log time, in milliseconds, at which a key or member expires or a timer fires. A key
+    /// exists until an entry with that time or a later one is applied. A result up to [`Keyspace::time_ms`]
+    /// means that keys await reclaiming. `None` if nothing is due, if a lock suspends expiry, or if active
+    /// expiry is off (DEBUG SET-ACTIVE-EXPIRE 0).
     #[must_use]
     pub fn next_expiry(&self) -> Option<u64> {
         if self.settings.reclaims_lazily || self.timers_suspended() {
@@ -566,8 +570,8 @@ impl Keyspace {
         self.databases.iter().map(|database| database.expired_count(time_ms)).sum()
     }
 
-    /// With active expiry off (DEBUG SET-ACTIVE-EXPIRE 0): whether a client of this node has looked up an expired key since the last call.
-    /// If so, the node must propose `\0reclaim`.
+    /// With active expiry off (DEBUG SET-ACTIVE-EXPIRE 0): whether a client of this node has looked up an
+    /// expired key since the last call. If so, the node must propose `\0reclaim`.
     #[must_use]
     pub fn take_expired_seen(&self) -> bool {
         self.counters.take_expired_seen()
@@ -687,7 +691,8 @@ impl Keyspace {
         self.users_changes += 1;
     }
 
-    /// Replaces the definitions of the search indexes. That counts as a change of the settings, which nodes without data follow.
+    /// Replaces the definitions of the search indexes. That counts as a change of the settings, which nodes
+    /// without data follow.
     pub(super) fn replace_search_indexes(&mut self, indexes: Arc<Catalog>) {
         if !Arc::ptr_eq(&indexes, &self.meta.indexes) {
             self.meta.indexes = indexes;
@@ -785,7 +790,8 @@ impl Keyspace {
         )
     }
 
-    /// The lines that scripts have logged since the last call. Only the gateway node of a script collects them.
+    /// The lines that scripts have logged since the last call. Only the gateway node of a script collects
+    /// them.
     pub fn take_script_lines(&mut self) -> Vec<LogLine> {
         self.scripts.lines.take()
     }

@@ -1,4 +1,5 @@
-//! Generates commands with reordered and repeated arguments, whose names, values and keys may look like options.
+//! Generates commands with reordered and repeated arguments, whose names, values and keys may look like
+//! options.
 
 use quorate_keyspace::Random;
 use quorate_keyspace::command::{Argument, ArgumentFlags, Command};

@@ -1,4 +1,5 @@
-//! The replicated state beside the keys takes about the memory that is counted for it, and respects `maxmemory` (R215).
+//! The replicated state beside the keys takes about the memory that is counted for it, and respects
+//! `maxmemory` (R215).
 
 use crate::allocator::{exclusive, used};
 use crate::{MB, Node, line};

@@ -1,4 +1,5 @@
-//! Compares the memory of a keyspace, as the allocator sees it, with the keyspace's own counts and limits (R201, R202).
+//! Compares the memory of a keyspace, as the allocator sees it, with the keyspace's own counts and limits
+//! (R201, R202).
 
 mod allocator;
 mod bookkeeping;
@@ -132,7 +133,8 @@ impl Node {
     }
 }
 
-/// A command. `#` stands for the number, `^` for `#`, `~` for a space within a word, and `%100` for the number padded to 100 bytes.
+/// A command. `#` stands for the number, `^` for `#`, `~` for a space within a word, and `%100` for the
+/// number padded to 100 bytes.
 fn line(text: &str, n: usize) -> Line {
     let word = |word: &str| {
         let word = word.replace('#', &n.to_string()).replace('^', "#").replace('~', " ");

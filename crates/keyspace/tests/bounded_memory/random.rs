@@ -1,6 +1,8 @@
-//! Random writes from the command table, on large and small values, with views, a history, capture, flushes and four cores.
+//! Random writes from the command table, on large and small values, with views, a history, capture, flushes
+//! and four cores.
 //!
-//! A first run finds the live data and the working memory: it has no holders, and frees all garbage after each command.
+//! A first run finds the live data and the working memory: it has no holders, and frees all garbage after
+//! each command.
 
 use quorate_inject::Bug;
 use quorate_keyspace::command::{Categories, Flags, table};
@@ -14,7 +16,8 @@ const ENTRIES: usize = 80;
 const HISTORY_BYTES_MAX: usize = 3 * MB;
 /// The stated constant: the entry, the writes that are not counted yet, and the interpreters of the workers.
 const CONSTANT_BYTES: usize = 8 * MB;
-/// What may be missing from the counts between entries: spare capacity that differs between the runs, and garbage of the interpreter.
+/// What may be missing from the counts between entries: spare capacity that differs between the runs, and
+/// garbage of the interpreter.
 const UNCOUNTED_BYTES_MAX: usize = 2 * MB;
 
 /// The command, its repeated part, and how often that occurs. Each builds a value of about a megabyte.

@@ -1,5 +1,6 @@
-//! The work of a command does not grow with unrelated state, nor with the entry around it (R216). Allocations stand for the work here.
-//! `bench/scaling.py` counts instructions, which also shows work that allocates nothing.
+//! The work of a command does not grow with unrelated state, nor with the entry around it (R216). Allocations
+//! stand for the work here. `bench/scaling.py` counts instructions, which also shows work that allocates
+//! nothing.
 
 use crate::Node;
 use crate::allocator::{allocations_of, exclusive};

@@ -1,6 +1,7 @@
 //! Command lines for every command of the table, and states in which one dimension is ten times as large.
 //!
-//! The lines come from the argument descriptions in the table, so a new command is covered. [`EXPENSIVE`] adds known worst cases.
+//! The lines come from the argument descriptions in the table, so a new command is covered. [`EXPENSIVE`]
+//! adds known worst cases.
 
 use std::collections::BTreeMap;
 
@@ -63,8 +64,9 @@ pub(crate) const SCALES: [Scale; 8] = [
     Scale { name: "region", elements: 3000, groups: 300, observer: Observer::Region, ..SMALL },
 ];
 
-/// Lines that random arguments rarely find. `{n}` is the number of elements, `{far}` is 10,000 times that, and `{doc}` is a document of
-/// that size. A word that ends with `...` is repeated as often as [`Scale::arguments`] says. `~` is a space.
+/// Lines that random arguments rarely find. `{n}` is the number of elements, `{far}` is 10,000 times that,
+/// and `{doc}` is a document of that size. A word that ends with `...` is repeated as often as
+/// [`Scale::arguments`] says. `~` is a space.
 const EXPENSIVE: &[&str] = &[
     "SETBIT new {far} 1",
     "SETRANGE new {far} x",

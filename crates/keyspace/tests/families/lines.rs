@@ -1,4 +1,5 @@
-//! Random commands of every family: generated from the argument descriptions in the command table, or typical of applications.
+//! Random commands of every family: generated from the argument descriptions in the command table, or typical
+//! of applications.
 
 use quorate_keyspace::Random;
 use quorate_keyspace::command::{Argument, ArgumentFlags, Command, Group, table};
@@ -25,23 +26,28 @@ const FAMILIES: [(Group, &str); 13] = [
 
 /// Scripts that write in the order in which they get things, choose by chance, and use every library.
 const SCRIPTS: [&str; 10] = [
-    "for _, m in ipairs(redis.call('SMEMBERS', KEYS[1])) do redis.call('RPUSH', 'list:order', m) end redis.call('LTRIM', 'list:order', -60, -1)",
-    "local t = {} for i = 1, 40 do t['k' .. (i * 31) % 89] = i end for k, v in pairs(t) do redis.call('RPUSH', 'list:order', k .. v) end \
+    "for _, m in ipairs(redis.call('SMEMBERS', KEYS[1])) do redis.call('RPUSH', 'list:order', m) end \
      redis.call('LTRIM', 'list:order', -60, -1)",
-    "local t = {} local all = redis.call('HGETALL', KEYS[1]) for i = 1, #all, 2 do t[all[i]] = all[i + 1] end return cjson.encode(t)",
+    "local t = {} for i = 1, 40 do t['k' .. (i * 31) % 89] = i end for k, v in pairs(t) do \
+     redis.call('RPUSH', 'list:order', k .. v) end redis.call('LTRIM', 'list:order', -60, -1)",
+    "local t = {} local all = redis.call('HGETALL', KEYS[1]) for i = 1, #all, 2 do t[all[i]] = all[i + 1] \
+     end return cjson.encode(t)",
     "return cmsgpack.unpack(cmsgpack.pack({1, 'a', {x = 1.5, y = true, z = {}}}))",
-    "return {math.random(1000), redis.call('TIME')[1], redis.call('RANDOMKEY'), redis.call('SRANDMEMBER', KEYS[1])}",
+    "return {math.random(1000), redis.call('TIME')[1], redis.call('RANDOMKEY'), redis.call('SRANDMEMBER', \
+     KEYS[1])}",
     "redis.setresp(3) return redis.call('HGETALL', KEYS[1])",
     "return {redis.pcall('INCR', KEYS[1]), redis.pcall('LPUSH', KEYS[1], 'x'), redis.error_reply('own')}",
     "return bit.tohex(bit.bxor(#redis.sha1hex(KEYS[1] or ''), 12345)) .. tostring({}) .. tostring(print)",
     "return struct.pack('>I2s', 7, ARGV[1] or 'none')",
-    "local c = '0' local r = {} repeat local s = redis.call('SCAN', c, 'COUNT', 7) c = s[1] for _, k in ipairs(s[2]) do r[#r + 1] = k end until c == '0' \
-     return r",
+    "local c = '0' local r = {} repeat local s = redis.call('SCAN', c, 'COUNT', 7) c = s[1] for _, k in \
+     ipairs(s[2]) do r[#r + 1] = k end until c == '0' return r",
 ];
 
-const LIBRARY: &str = "#!lua name=lib\nlocal n = 0 redis.register_function('f', function(keys, args) n = n + 1 \
-    redis.call('RPUSH', 'list:order', n) return {n, redis.call('LRANGE', 'list:order', -3, -1)} end) \
-    redis.register_function{function_name = 'g', callback = function(keys) return redis.call('DBSIZE') end, flags = {'no-writes'}}";
+const LIBRARY: &str = "#!lua name=lib\n\
+     local n = 0 redis.register_function('f', function(keys, args) n = n + 1 redis.call('RPUSH', \
+     'list:order', n) return {n, redis.call('LRANGE', 'list:order', -3, -1)} end) \
+     redis.register_function{function_name = 'g', callback = function(keys) return redis.call('DBSIZE') end, \
+     flags = {'no-writes'}}";
 
 /// Words for what is neither a number nor a key.
 const WORDS: [&str; 16] = [
@@ -101,7 +107,8 @@ pub(crate) struct Lines {
 impl Lines {
     pub(crate) fn new(seed: u64) -> Self {
         let every = table::all().flat_map(|c: &Command| std::iter::once(c).chain(c.subcommands));
-        // DEBUG can be asked to use as much time and memory as it likes, and PFSELFTEST uses much. ONCERESTORE needs a session.
+        // DEBUG can be asked to use as much time and memory as it likes, and PFSELFTEST uses much.
+        // ONCERESTORE needs a session.
         let is_fit =
             |c: &&Command| !c.name.starts_with("debug") && !["pfselftest", "oncerestore"].contains(&c.name);
         Self { random: Random::new(seed), commands: every.filter(is_fit).collect(), scale: 1 }

@@ -1,4 +1,5 @@
-//! Clients of several nodes on one log, and a second replica that is restored from a snapshot after each entry.
+//! Clients of several nodes on one log, and a second replica that is restored from a snapshot after each
+//! entry.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +85,8 @@ impl Nodes {
         self.all_nodes.fetch_needed(waiter);
     }
 
-    /// Whom a node finds waiting beside something that others have left. Each of two nodes has a replica of its own.
+    /// Whom a node finds waiting beside something that others have left. Each of two nodes has a replica of
+    /// its own.
     pub(crate) fn passed_over(&mut self, node: u64) -> Vec<BlockedId> {
         let replica = if node == 2 { &mut self.keyspace } else { &mut self.other };
         let found = replica.overdue_fetches(&[(node, 1)]);

@@ -28,7 +28,8 @@ pub(super) const PROBES: &str = "
     +3000; QPOP K 50 COUNT 20; QINFO K ID open; QINFO K ID nightly; QJOB CANCEL K *; QINFO K";
 
 const BAD_FORMAT: &str = "-ERR Bad data format";
-const OTHER_OWNER: &str = "-NOPERM the queue has CALL jobs of another user: restoring them requires the permission to run ACL SETUSER";
+const OTHER_OWNER: &str = "-NOPERM the queue has CALL jobs of another user: restoring them requires the \
+     permission to run ACL SETUSER";
 
 fn run_as(r: &mut Replica, user: &str, args: &[&[u8]]) -> String {
     let mut batch = BatchBuilder::new();
@@ -71,7 +72,8 @@ fn a_token_is_never_valid_twice() {
     assert!(replies[1].contains("\"job\"") && !replies[1].contains("next"), "{replies:?}");
 }
 
-/// The payload of a queue in which the user `app` has two CALL jobs. It has the permission for only one of them.
+/// The payload of a queue in which the user `app` has two CALL jobs. It has the permission for only one of
+/// them.
 fn queue_of_app(then: &str) -> Vec<u8> {
     let mut r = built("ACL SETUSER app on +@all -@admin ~g ~app:*; QJOB PAUSE K *");
     for line in ["QADD K SET_app:1_v CALL", "QSAGA K saga STEP SET_app:2_v CALL STEP SET_secret_v CALL"] {
@@ -162,7 +164,8 @@ fn a_paused_job_is_tried_with_the_permissions_of_the_target() {
 
 #[test]
 fn names_stay_reserved_for_workers_whose_jobs_have_expired() {
-    const TAKEN: &str = "QADD K old ID a WITHIN 50; QADD K old ID b WITHIN 50; QPOP K 900 COUNT 2; QADD K new ID a; QADD K new ID b";
+    const TAKEN: &str = "QADD K old ID a WITHIN 50; QADD K old ID b WITHIN 50; QPOP K 900 COUNT 2; QADD K \
+         new ID a; QADD K new ID b";
     // The jobs expire after the dump, or before it.
     for build in [TAKEN.to_owned(), format!("{TAKEN}; +50; PING")] {
         let source = built(&build);
@@ -185,9 +188,11 @@ fn a_payload_holds_only_commands_that_qadd_accepts() {
 
 #[test]
 fn a_payload_that_breaks_an_invariant_is_refused() {
-    // The last job number, TRIES, BACKOFF, LIMIT, GROUPLIMIT, MAXLEN, KEEP, paused, no owners, and no reservations.
+    // The last job number, TRIES, BACKOFF, LIMIT, GROUPLIMIT, MAXLEN, KEEP, paused, no owners, and no
+    // reservations.
     const HEAD: [u8; 10] = [9, 3, 0, 1, 1, 9, 1, 0, 0, 0];
-    // The number, tries, priority, due time, WITHIN, end time, three for the state; text, group, owner; name, schedule, reason.
+    // The number, tries, priority, due time, WITHIN, end time, three for the state; text, group, owner; name,
+    // schedule, reason.
     const JOB: [u8; 15] = [1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     const LARGEST: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01";
     // The position, the rollback flag, and one step without a compensation.

@@ -56,7 +56,8 @@ fn level_6_restores_what_it_did_before() {
     assert_eq!(restore_key(&mut old, KEY, &without), "+OK");
 }
 
-/// `XSETID` can lower the last ID, so that a later entry of a producer gets the same ID as an earlier one, or a lower ID.
+/// `XSETID` can lower the last ID, so that a later entry of a producer gets the same ID as an earlier one, or
+/// a lower ID.
 #[test]
 fn producers_survive_a_lowered_last_id() {
     const RETRIES: &str =

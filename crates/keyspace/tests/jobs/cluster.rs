@@ -1,4 +1,5 @@
-//! One shard or several, with cross-shard transactions. Each shard has a second replica that is restored from a snapshot after every entry.
+//! One shard or several, with cross-shard transactions. Each shard has a second replica that is restored from
+//! a snapshot after every entry.
 
 use quorate_keyspace::{
     BlockedId, Element, Host, Keyspace, NoHost, Outcome, Reply, SLOT_MAP_SETTING, SlotMap, TxnId, Workspace,
@@ -212,8 +213,8 @@ impl Cluster {
         text(&client.reply)
     }
 
-    /// Lets time pass. Then each leader does what it does by itself: it proposes an entry if a timer has expired, and executes the jobs that
-    /// need a cross-shard transaction.
+    /// Lets time pass. Then each leader does what it does by itself: it proposes an entry if a timer has
+    /// expired, and executes the jobs that need a cross-shard transaction.
     pub(super) fn pass(&mut self, ms: u64) {
         self.time_ms += ms;
         for shard in 0..self.shards.len() {

@@ -1,4 +1,5 @@
-//! What workers rely on from cluster version 8: claims in two steps, UIDs, results for dependents, QWAIT and ATOMIC.
+//! What workers rely on from cluster version 8: claims in two steps, UIDs, results for dependents, QWAIT and
+//! ATOMIC.
 
 use super::cluster::Cluster;
 use super::workflows::{claim, cluster, finish, ids};

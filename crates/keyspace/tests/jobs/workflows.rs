@@ -252,7 +252,8 @@ fn runs(cron: &str, from_s: u64) -> [u64; 3] {
 
 #[test]
 pub(crate) fn a_daily_job_runs_once_when_the_clock_changes() {
-    // Midnight UTC on 31 March and on 27 October 2024. An hour later the clock jumps from 2 to 3, and from 3 to 2.
+    // Midnight UTC on 31 March and on 27 October 2024. An hour later the clock jumps from 2 to 3, and from 3
+    // to 2.
     const SPRING: u64 = 1_711_843_200;
     const AUTUMN: u64 = 1_729_987_200;
     const DAY: u64 = 24 * 60;

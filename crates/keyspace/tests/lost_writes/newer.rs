@@ -1,4 +1,5 @@
-//! Newer writes that a comparison of values does not show. A default replay withholds the lost writes that would undo them (R196).
+//! Newer writes that a comparison of values does not show. A default replay withholds the lost writes that
+//! would undo them (R196).
 
 use quorate_inject::{Bug, inject};
 use quorate_keyspace::batch::{BatchBuilder, BatchReader};

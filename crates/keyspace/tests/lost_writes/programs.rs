@@ -1,7 +1,9 @@
-//! Random client programs read, decide and write on both sides of a fork. A default replay never destroys a newer write (R196).
+//! Random client programs read, decide and write on both sides of a fork. A default replay never destroys a
+//! newer write (R196).
 //!
-//! The oracle knows nothing of footprints. It runs each applied program again on a model of the cluster, at the moment of its replay. Unless
-//! the program only adds, it must get the replies that its client got, and no newer program may have written its keys.
+//! The oracle knows nothing of footprints. It runs each applied program again on a model of the cluster, at
+//! the moment of its replay. Unless the program only adds, it must get the replies that its client got, and
+//! no newer program may have written its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 

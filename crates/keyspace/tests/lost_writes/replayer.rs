@@ -1,4 +1,5 @@
-//! Replays a file into a keyspace with the planner of `quorate replay`. It takes the place of the tool and of the node's session.
+//! Replays a file into a keyspace with the planner of `quorate replay`. It takes the place of the tool and of
+//! the node's session.
 
 use std::io;
 
@@ -102,7 +103,8 @@ pub(crate) struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    /// Runs until the write `last`. Returns the errors, and one that starts with `-CONFLICT` for each withheld write.
+    /// Runs until the write `last`. Returns the errors, and one that starts with `-CONFLICT` for each
+    /// withheld write.
     pub(crate) fn run(&mut self, target: &mut dyn Target, options: Options, last: usize) -> Vec<String> {
         let mut planner = Planner::new(options);
         let mut writes = Vec::from_iter((1..).zip(self.file.iter().map(|write| &write.footprint)));
@@ -148,7 +150,8 @@ impl Replay<'_> {
     }
 }
 
-/// One run for each element of `overwrites_all`, with one write in each transaction. Returns the errors of the last run.
+/// One run for each element of `overwrites_all`, with one write in each transaction. Returns the errors of
+/// the last run.
 pub(crate) fn replay_file(file: &[Write], target: &mut dyn Target, overwrites_all: &[bool]) -> Vec<String> {
     let mut replay = Replay { file, batch_writes: 1, done: 0 };
     let mut errors = Vec::new();

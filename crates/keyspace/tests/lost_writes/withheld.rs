@@ -114,7 +114,8 @@ fn the_last_id_of_a_changed_stream_only_rises() {
 
 #[test]
 fn a_request_is_withheld_if_its_retry_may_be_forgotten() {
-    // Without ONCE as the first command, the target begins no fork. In the last case, the request is beyond the record of one.
+    // Without ONCE as the first command, the target begins no fork. In the last case, the request is beyond
+    // the record of one.
     for (shared, newer, is_withheld) in [
         ("PING; ONCE", "PING", false),
         ("PING; ONCE", "ONCE @ 900 INCR n; ONCE @ 2000 INCR other", true),

@@ -1,4 +1,5 @@
-//! A group of active-active regions without nodes: each region is a keyspace, and the test carries the changesets.
+//! A group of active-active regions without nodes: each region is a keyspace, and the test carries the
+//! changesets.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -152,8 +152,9 @@ fn a_small_change_of_a_homed_value_is_a_small_effect() {
     group.regions[WEST].leader.keyspace.set_interest(Interest { messages: true, keys: false });
     let reply = group.run(
         EAST,
-        "CF.RESERVE home:c 30000; CF.INSERT home:c ITEMS a b; CF.DEL home:c a; BF.RESERVE home:b 0.01 30000; BF.ADD home:b a; \
-         JSON.SET home:j $[7] 1; JSON.ARRPOP home:j; JSON.FORGET home:j $[9]; JSON.MSET home:j $[1] 1; JSON.ARRAPPEND home:j $ 2",
+        "CF.RESERVE home:c 30000; CF.INSERT home:c ITEMS a b; CF.DEL home:c a; BF.RESERVE home:b 0.01 30000; \
+         BF.ADD home:b a; JSON.SET home:j $[7] 1; JSON.ARRPOP home:j; JSON.FORGET home:j $[9]; JSON.MSET \
+         home:j $[1] 1; JSON.ARRAPPEND home:j $ 2",
     );
     assert!(!reply.contains('-'), "{reply}");
     group.exchange(EAST);

@@ -1,7 +1,8 @@
-//! Every pair of write commands of a type, generated from the command table, runs concurrently in two regions.
+//! Every pair of write commands of a type, generated from the command table, runs concurrently in two
+//! regions.
 //!
-//! A lost write converges too. So the result must be that of one of the two serial orders, or have exactly the changes of both writes,
-//! or a conflict must be listed.
+//! A lost write converges too. So the result must be that of one of the two serial orders, or have exactly
+//! the changes of both writes, or a conflict must be listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +29,8 @@ const TYPES: [(&[Family], &str); 10] = [
     (&[Family::Json], r#"JSON.SET KEY $ {"n":3,"s":"x","t":true,"a":[1,2,3],"o":{"n":1}}"#),
     (&[Family::Bloom], "BF.MADD KEY a b"),
 ];
-/// They change no value that another region has: a cache lease stays in its region, and the others refuse shared keys or have no effect.
+/// They change no value that another region has: a cache lease stays in its region, and the others refuse
+/// shared keys or have no effect.
 const WITHOUT_EFFECT: [&str; 4] = ["getlease", "migrate", "pfdebug", "pfcount"];
 /// Stand for the key that both commands write, and for a second key that they have in common.
 const KEYS: [&str; 2] = ["KEY", "OTHER"];
@@ -43,7 +45,8 @@ fn writes() -> impl Iterator<Item = (&'static Command, Merge)> {
         .filter_map(|command| Some((command, command.merge_rule()?)))
 }
 
-/// Whether a command writes keys of every type. Those of the server's family are `RESTORE-ASKING` and the like.
+/// Whether a command writes keys of every type. Those of the server's family are `RESTORE-ASKING` and the
+/// like.
 fn is_generic(command: &Command) -> bool {
     [Family::Generic, Family::Server].contains(&command.group)
 }
@@ -122,7 +125,8 @@ fn text(value: &Value) -> String {
     value.as_bytes().map_or_else(|| format!("{value:?}"), |bytes| bytes.escape_ascii().to_string())
 }
 
-/// The items of the keys of a pair, and the order of their lists. The runs differ in their times, so TTLs are rounded.
+/// The items of the keys of a pair, and the order of their lists. The runs differ in their times, so TTLs are
+/// rounded.
 fn contents(replica: &Replica, pair: usize) -> (Items, String) {
     let (mut items, mut order) = (Items::new(), String::new());
     for (db, name) in [0, 1].into_iter().flat_map(|db| KEYS.map(|name| (db, name))) {

@@ -130,10 +130,12 @@ fn the_lost_writes_file_repeats_the_void_writes() {
         "INCR n; EXPIRE n 9000; INCRBYFLOAT n 0.5",
         "APPEND t x; SETRANGE t 3 y; SETBIT t 70 1; BITFIELD t INCRBY u8 8 3",
         "PFADD u a b",
-        "HSETEX h EX 9000 FIELDS 1 f 1; HINCRBY h g 2; HDEL h old; HPERSIST h FIELDS 1 f; HEXPIRE h 8000 FIELDS 1 g",
+        "HSETEX h EX 9000 FIELDS 1 f 1; HINCRBY h g 2; HDEL h old; HPERSIST h FIELDS 1 f; HEXPIRE h 8000 \
+         FIELDS 1 g",
         "SADDEX set EX 9000 MEMBERS 2 a b; SREM set b; SUNIONSTORE union set",
         "ZADD z 1 a 2 b; ZADD z GT 5 a; ZINCRBY z 1 b; ZPOPMIN z",
-        "LPOP l; RPOP l; LSET l 0 x; LINSERT l AFTER x y; LREM l 1 c; RPUSH l e f g; LTRIM l 1 -1; LTRIM l 0 2; LPUSH home:l a; LSET home:l 0 b",
+        "LPOP l; RPOP l; LSET l 0 x; LINSERT l AFTER x y; LREM l 1 c; RPUSH l e f g; LTRIM l 1 -1; LTRIM l 0 \
+         2; LPUSH home:l a; LSET home:l 0 b",
         "XADD x 5-1 f v; XADD x 6-1 f v; XDEL x 5-1",
         "RENAME old new; DEL s2",
     ];
@@ -161,7 +163,11 @@ fn a_late_replay_keeps_the_keys_whose_ttl_was_extended() {
     group.run(EAST, "HSET old f 1; PEXPIRE old 1000");
     group.pass(300, 100);
     group.cut(EAST, WEST);
-    group.run(EAST, "SET a 1 PX 500; INCR b; PEXPIRE b 500; INCR b; HSETEX h PX 500 FIELDS 2 f 1 g 1; INCR window; PEXPIRE window 500");
+    group.run(
+        EAST,
+        "SET a 1 PX 500; INCR b; PEXPIRE b 500; INCR b; HSETEX h PX 500 FIELDS 2 f 1 g 1; INCR \
+                     window; PEXPIRE window 500",
+    );
     group.pass(200, 100);
     group.run(EAST, "PERSIST old; PERSIST a; EXPIRE b 9000; HEXPIRE h 9000 FIELDS 1 f");
     group.pass(1000, 100);
@@ -196,9 +202,10 @@ fn the_replay_skips_a_retried_request_and_adds_the_void_jobs() {
     assert_eq!(["old", "new", "first"].map(|text| jobs.matches(text).count()), [1; 3], "{jobs}");
 }
 
-/// Runs `before` for both regions, `void` in east while it is cut off, and `newer` in west after its takeover. Then it replays the file
-/// with `--overwrite-all`.
-/// An underscore stands for a space within an argument, and TOKEN for the number with which the last reply has begun.
+/// Runs `before` for both regions, `void` in east while it is cut off, and `newer` in west after its
+/// takeover. Then it replays the file with `--overwrite-all`.
+/// An underscore stands for a space within an argument, and TOKEN for the number with which the last reply
+/// has begun.
 fn replayed(before: &[&str], void: &[&str], newer: &[&str]) -> Group {
     replayed_with_conflicts(before, void, newer, 0)
 }

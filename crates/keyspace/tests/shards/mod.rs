@@ -1,5 +1,5 @@
-//! Test shards of one database. Each has its own log and two replicas, one of which is continually restored from snapshots. `world` adds
-//! nodes and a faulty network.
+//! Test shards of one database. Each has its own log and two replicas, one of which is continually restored
+//! from snapshots. `world` adds nodes and a faulty network.
 
 use quorate_keyspace::{
     BlockedId, Element, Host, Keyspace, NoHost, Outcome, Reply, SLOT_MAP_SETTING, SlotMap, TxnId,
@@ -36,7 +36,8 @@ pub(crate) fn steps(lines: &[&str]) -> Vec<u8> {
     out
 }
 
-/// What became of each element of a batch: its reply, or `stopped` or `strayed`; then replies to commands that had waited.
+/// What became of each element of a batch: its reply, or `stopped` or `strayed`; then replies to commands
+/// that had waited.
 #[derive(Default)]
 struct Reported {
     replies: Vec<Vec<u8>>,

@@ -1,5 +1,6 @@
-//! A small model of a cluster: shards, nodes whose clients transfer money between them, and a network that delays, loses and duplicates
-//! messages. Nodes crash and restart at any time. Shard leaders eventually resolve unfinished transactions.
+//! A small model of a cluster: shards, nodes whose clients transfer money between them, and a network that
+//! delays, loses and duplicates messages. Nodes crash and restart at any time. Shard leaders eventually
+//! resolve unfinished transactions.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -19,8 +19,8 @@ pub(crate) struct Server {
     pub(crate) time_ms: u64,
 }
 
-/// Runs a transcript: `command => reply` on each line, `@ time` to move the log's time, `HELLO 3` to change the
-/// protocol.
+/// Runs a transcript: `command => reply` on each line, `@ time` to move the log's time, `HELLO 3` to change
+/// the protocol.
 pub(crate) fn check(transcript: &str) {
     let mut server = Server::new();
     for line in transcript.lines().map(str::trim).filter(|line| !line.is_empty()) {

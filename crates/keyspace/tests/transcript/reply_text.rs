@@ -1,4 +1,5 @@
-//! Replies as text: `+OK`, `-ERR ...`, `7`, `,1.5`, `#t`, `"bytes"`, `nil`, `nil-array`, `[a, b]`, `{a: b}`, `~[a, b]`.
+//! Replies as text: `+OK`, `-ERR ...`, `7`, `,1.5`, `#t`, `"bytes"`, `nil`, `nil-array`, `[a, b]`, `{a: b}`,
+//! `~[a, b]`.
 
 /// Describes the one reply that `bytes` are.
 pub(crate) fn describe(bytes: &[u8]) -> String {

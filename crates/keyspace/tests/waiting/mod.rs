@@ -1,4 +1,5 @@
-//! Two replicas that apply the same entries, one of them continually restored from a snapshot, and the blocked clients of one replica.
+//! Two replicas that apply the same entries, one of them continually restored from a snapshot, and the
+//! blocked clients of one replica.
 
 use std::collections::BTreeMap;
 
@@ -91,7 +92,8 @@ impl Pair {
         self.apply(batch, &[client])
     }
 
-    /// The same for several in one entry. A line that begins with `EXEC: ` is a transaction of lines between semicolons.
+    /// The same for several in one entry. A line that begins with `EXEC: ` is a transaction of lines between
+    /// semicolons.
     pub(crate) fn batch(&mut self, lines: &[(&str, &str)]) -> Seen {
         fn args(line: &str) -> Vec<&[u8]> {
             line.split(' ').map(str::as_bytes).collect()

@@ -1,7 +1,8 @@
 //! `quorate demo`: a failover demonstration.
 //!
-//! It starts three nodes, writes through all of them (`writers`) and kills the leader. It then reads back every acknowledged write,
-//! restarts the killed node and compares the digests of all nodes. With `--regions 2` it shows a switchover and a takeover (`regions`).
+//! It starts three nodes, writes through all of them (`writers`) and kills the leader. It then reads back
+//! every acknowledged write, restarts the killed node and compares the digests of all nodes. With
+//! `--regions 2` it shows a switchover and a takeover (`regions`).
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,
@@ -43,7 +44,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The options of `quorate demo`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Number of regions. With 2, demonstrate a switchover, the loss of the primary region, a takeover and the region's return
+    /// Number of regions. With 2, demonstrate a switchover, the loss of the primary region, a takeover and
+    /// the region's return
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=2))]
     regions: u16,
 }
@@ -144,7 +146,8 @@ impl Demo {
         })
     }
 
-    /// Lets the clients write, kills the leader, and waits until writes resume. Returns the leader's ID and the time of the kill.
+    /// Lets the clients write, kills the leader, and waits until writes resume. Returns the leader's ID and
+    /// the time of the kill.
     fn kill_in_the_middle(&mut self, control: &Control) -> anyhow::Result<(u64, u64)> {
         self.sleep(WRITE_TIME)?;
         ensure!(control.acknowledged() > 0, "no write was acknowledged");
@@ -247,7 +250,8 @@ impl Demo {
             let digest = |id| admin::digest(&mut self.cluster.connect(id, REPLY_TIMEOUT)?);
             let digests: anyhow::Result<Vec<Digest>> =
                 self.cluster.nodes().iter().map(|node| node.id).map(digest).collect();
-            // Retries, because an entry may be applied between two queries, and a node that has just caught up may still refuse.
+            // Retries, because an entry may be applied between two queries, and a node that has just caught
+            // up may still refuse.
             match digests {
                 Ok(digests) if digests.windows(2).all(|pair| pair[0].index == pair[1].index) => {
                     return Ok(digests);
@@ -316,7 +320,8 @@ fn print_summary(phase: &WritePhase) -> anyhow::Result<()> {
     ))?;
     print_line(&format!("{acknowledged} writes were acknowledged in {:.1} s", phase.time.as_secs_f64()))?;
     print_line(&format!(
-        "{unknown} writes have an unknown outcome (their connection to the killed node broke), {refused} were refused (not applied)"
+        "{unknown} writes have an unknown outcome (their connection to the killed node broke), {refused} \
+         were refused (not applied)"
     ))?;
     Ok(())
 }

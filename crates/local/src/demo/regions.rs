@@ -1,4 +1,5 @@
-//! `quorate demo --regions 2`: a switchover, the loss of the primary region, a takeover, and the return of the lost region.
+//! `quorate demo --regions 2`: a switchover, the loss of the primary region, a takeover, and the return of
+//! the lost region.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,12 +18,14 @@ use crate::regions::{ROUND_TRIP_MS, start_network};
 use crate::{ClusterSpec, LocalCluster};
 
 impl Demo {
-    /// Returns whether the switchover has lost no write, a file has each write that the takeover has lost, and all nodes agree.
+    /// Returns whether the switchover has lost no write, a file has each write that the takeover has lost,
+    /// and all nodes agree.
     pub(super) fn run_regions(mut self, plan: &ClusterSpec) -> anyhow::Result<bool> {
         let (begin, _network) = (Instant::now(), start_network(plan, Duration::from_millis(ROUND_TRIP_MS))?);
         self.cluster.start(START_TIMEOUT, &self.stop)?;
         print_line(&format!(
-            "started the primary region east and its standby west, with {NODES} nodes each and a round trip of {ROUND_TRIP_MS} ms ({})",
+            "started the primary region east and its standby west, with {NODES} nodes each and a round trip \
+             of {ROUND_TRIP_MS} ms ({})",
             took(begin)
         ))?;
         print_line(&format!("{CLIENTS} clients are writing unique keys through all nodes of both regions"))?;
@@ -52,7 +55,8 @@ impl Demo {
         Ok(is_sound)
     }
 
-    /// Changes the primary region while the clients write. Returns the keys of the acknowledged writes that are lost.
+    /// Changes the primary region while the clients write. Returns the keys of the acknowledged writes that
+    /// are lost.
     fn change_primary(
         &mut self,
         change: impl FnOnce(&mut Self) -> anyhow::Result<()>,

@@ -1,4 +1,5 @@
-//! The demo's clients. They write through all nodes during the failover, and record the outcome of each write.
+//! The demo's clients. They write through all nodes during the failover, and record the outcome of each
+//! write.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -88,7 +89,8 @@ impl Control {
     }
 }
 
-/// Runs one client, which writes each key once. It starts at `addrs[client]`, and moves to the next address whenever its connection breaks.
+/// Runs one client, which writes each key once. It starts at `addrs[client]`, and moves to the next address
+/// whenever its connection breaks.
 pub(super) fn write(client: usize, addrs: &[String], control: &Control) -> Record {
     let mut record = Record { client, ..Record::default() };
     let mut at = client;

@@ -1,5 +1,5 @@
-//! An in-memory disk with fault injection, driven by one seed. It loses unsynced data partially and in any order, tears writes, loses
-//! directory entries, fails writes and fsyncs, and flips bits.
+//! An in-memory disk with fault injection, driven by one seed. It loses unsynced data partially and in any
+//! order, tears writes, loses directory entries, fails writes and fsyncs, and flips bits.
 
 #![allow(dead_code, reason = "each test file uses only part of this module")]
 

@@ -1,12 +1,13 @@
-//! The base backup of several shards: one file with a snapshot per shard, plus the log entries that bring all shards to a consistent point.
+//! The base backup of several shards: one file with a snapshot per shard, plus the log entries that bring all
+//! shards to a consistent point.
 //!
 //! ```text
 //! file   MAGIC, shards u32, (index, term, horizon, bytes of the snapshot, bytes of the entries) u64 × shards, CRC-32C of all that,
 //!        (snapshot, entries) × shards
 //! ```
 //!
-//! Integers are little-endian. Each snapshot is a snapshot file, byte for byte. Entries are encoded as in the [log
-//! archive](super::log_archive).
+//! Integers are little-endian. Each snapshot is a snapshot file, byte for byte. Entries are encoded as in the
+//! [log archive](super::log_archive).
 
 use std::collections::VecDeque;
 use std::io;
@@ -169,7 +170,8 @@ impl BackupVerifier {
         Ok(())
     }
 
-    /// Index and term of the last entry in the snapshot of each shard except shard 0. `None` until the header has been read.
+    /// Index and term of the last entry in the snapshot of each shard except shard 0. `None` until the header
+    /// has been read.
     #[must_use]
     pub fn other_shards(&self) -> Option<&[(u64, u64)]> {
         if self.is_snapshot { Some(&[]) } else { self.lasts.get(1..) }

@@ -1,8 +1,9 @@
-//! The log archive: files with the log entries after a base backup, which make point-in-time recovery possible. An implementation of
-//! [`ArchiveStore`] decides where the files are stored, and decompresses and decrypts them.
+//! The log archive: files with the log entries after a base backup, which make point-in-time recovery
+//! possible. An implementation of [`ArchiveStore`] decides where the files are stored, and decompresses and
+//! decrypts them.
 //!
-//! A file starts with [`MAGIC`]. Each entry follows as its length, its CRC-32C, and then index, term, kind and payload as in the log.
-//! Payloads have their own formats.
+//! A file starts with [`MAGIC`]. Each entry follows as its length, its CRC-32C, and then index, term, kind
+//! and payload as in the log. Payloads have their own formats.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -54,8 +55,8 @@ pub struct LastEntry {
     pub index: u64,
     /// The entry's term.
     pub term: u64,
-    /// The latest timestamp in the chunk, by the leader's clock. Every write acknowledged before that time is included. `None` if no entry
-    /// has a timestamp.
+    /// The latest timestamp in the chunk, by the leader's clock. Every write acknowledged before that time is
+    /// included. `None` if no entry has a timestamp.
     pub time_ms: Option<u64>,
     /// The last batch in the chunk.
     pub batch: Option<BatchId>,
@@ -94,15 +95,17 @@ pub struct Packing {
     pub age: bool,
 }
 
-/// A file name in a backup location: `TIME.CLUSTER.LAST-TERM.quorate` for a base backup, `TIME.CLUSTER.FIRST-LAST-TERM.log` for archived
-/// log. The suffixes `.zst` and `.age` mark compression and encryption.
+/// A file name in a backup location: `TIME.CLUSTER.LAST-TERM.quorate` for a base backup,
+/// `TIME.CLUSTER.FIRST-LAST-TERM.log` for archived log. The suffixes `.zst` and `.age` mark compression and
+/// encryption.
 ///
-/// In these names the indexes refer to shard 0. Every other shard has `TIME.CLUSTER.shardN.FIRST-LAST-TERM.log` files. For each base backup
-/// whose log is archived it also has an empty `TIME.CLUSTER.shardN.LAST-TERM.mark`, which records the shard's position in that backup.
-/// Marks exist because the backup job may be unable to read backups.
+/// In these names the indexes refer to shard 0. Every other shard has
+/// `TIME.CLUSTER.shardN.FIRST-LAST-TERM.log` files. For each base backup whose log is archived it also has an
+/// empty `TIME.CLUSTER.shardN.LAST-TERM.mark`, which records the shard's position in that backup. Marks exist
+/// because the backup job may be unable to read backups.
 ///
-/// In the name of a log file, `_FOLLOWS_ENDS` comes after the time. Releases up to 0.2.0 take these identities for part of the time, so
-/// they can still restore and continue the log.
+/// In the name of a log file, `_FOLLOWS_ENDS` comes after the time. Releases up to 0.2.0 take these
+/// identities for part of the time, so they can still restore and continue the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
     /// The shard that the indexes refer to.
@@ -199,8 +202,9 @@ fn split_identities(text: &str) -> Option<(&str, [PositionId; 2])> {
     ids.iter().any(PositionId::is_known).then_some((time, ids))
 }
 
-/// Finds the file whose name gives a shard's position in `backup`: the backup itself for shard 0, otherwise a mark among the sorted
-/// `names`. A backup without archived log has no marks; then an earlier mark is returned.
+/// Finds the file whose name gives a shard's position in `backup`: the backup itself for shard 0, otherwise a
+/// mark among the sorted `names`. A backup without archived log has no marks; then an earlier mark is
+/// returned.
 pub fn position_in<'a>(
     backup: &'a Name,
     shard: usize,
@@ -216,7 +220,8 @@ pub fn position_in<'a>(
 pub trait ArchiveStore {
     /// Lists all backup files.
     fn names(&self) -> io::Result<Vec<Name>>;
-    /// Returns a local path with the decrypted and decompressed file. The path may become invalid when the next file is opened.
+    /// Returns a local path with the decrypted and decompressed file. The path may become invalid when the
+    /// next file is opened.
     fn open(&self, name: &Name) -> io::Result<PathBuf>;
     /// The name of the location, for messages.
     fn location(&self) -> String;
@@ -286,11 +291,13 @@ impl Archive {
         &self.daily
     }
 
-    /// Tells the operator which of those is closest to a state before the log. `precedes` tells whether a backup is older than that state.
+    /// Tells the operator which of those is closest to a state before the log. `precedes` tells whether a
+    /// backup is older than that state.
     pub(crate) fn describe_daily_backup(&self, precedes: impl Fn(&Name) -> bool) -> Option<String> {
         let closest = self.daily.iter().rfind(|name| precedes(name)).or(self.daily.first())?;
         Some(format!(
-            "The earlier log has expired. To restore the closest earlier state, or else the oldest, name its file: {}/{closest}",
+            "The earlier log has expired. To restore the closest earlier state, or else the oldest, name its \
+             file: {}/{closest}",
             self.files.location().trim_end_matches('/')
         ))
     }
@@ -310,7 +317,8 @@ impl Archive {
         position_in(backup, shard, self.logs_of(shard).iter()).map_or(0, |position| position.last)
     }
 
-    /// Whether the file names prove that a backup contains no entry beyond `reached`, which has one index per shard.
+    /// Whether the file names prove that a backup contains no entry beyond `reached`, which has one index per
+    /// shard.
     pub(crate) fn is_within(&self, backup: &Name, reached: &[u64]) -> bool {
         let is_marked = reached.len() == 1
             || self.logs.iter().any(|name| name.first.is_none() && name.time == backup.time);

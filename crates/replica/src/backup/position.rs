@@ -1,7 +1,8 @@
 //! The identity of a position in an archived log.
 //!
-//! Index and term repeat after a volume restore, but the leader's random seeds do not. Two values cover them. The running digest is known
-//! where there is a state, and the header of the last batch is known where there is a log.
+//! Index and term repeat after a volume restore, but the leader's random seeds do not. Two values cover them.
+//! The running digest is known where there is a state, and the header of the last batch is known where there
+//! is a log.
 
 use std::fmt;
 

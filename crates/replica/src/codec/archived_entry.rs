@@ -1,4 +1,5 @@
-//! The encoding of an entry in the log archive. A replica also uses it to give entries to the node that ships them.
+//! The encoding of an entry in the log archive. A replica also uses it to give entries to the node that ships
+//! them.
 
 use bytes::BufMut;
 use quorate_log::Entry;

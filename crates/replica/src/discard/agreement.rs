@@ -1,8 +1,9 @@
 //! What a replica that holds before an entry does with the answers of the other members.
 //!
-//! Safety rests on one answer, [`EntryState::Holding`]. A member gives it only if it has never applied the entry, and has promised on disk
-//! not to apply it in another way unless all members agree to that. It changes its requests only at a restart, which ends whatever it was
-//! applying. So two members cannot both complete the entry with different requests. Cancelling is the agreement on no requests.
+//! Safety rests on one answer, [`EntryState::Holding`]. A member gives it only if it has never applied the
+//! entry, and has promised on disk not to apply it in another way unless all members agree to that. It
+//! changes its requests only at a restart, which ends whatever it was applying. So two members cannot both
+//! complete the entry with different requests. Cancelling is the agreement on no requests.
 
 use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,8 @@ pub(crate) enum EntryState {
     Unsure,
     /// It has applied the entry, and will save a snapshot when it can.
     Applied,
-    /// Its snapshot covers the entry. If its current run has discarded requests of that entry, these are their places.
+    /// Its snapshot covers the entry. If its current run has discarded requests of that entry, these are
+    /// their places.
     Saved(Vec<Place>),
     /// It applies no entries of this shard.
     NoData,
@@ -62,7 +64,8 @@ pub(crate) enum Step {
 }
 
 impl Hold {
-    /// Decides on the answers of all other members that have data. `None` stands for a member that does not respond.
+    /// Decides on the answers of all other members that have data. `None` stands for a member that does not
+    /// respond.
     pub(crate) fn next_step(&self, answers: &[(NodeId, Option<Answer>)]) -> Step {
         if let Some(step) = self.follow_saved_state(answers) {
             return step;
@@ -98,8 +101,8 @@ impl Hold {
         match self.places.is_empty() {
             true => "other members have discarded a request, and none of them offers a snapshot yet",
             false => {
-                "this node has ended without recording its position, so it may have acknowledged the request: append +accept-loss to \
-                 the ID to discard it anyway"
+                "this node has ended without recording its position, so it may have acknowledged the \
+                 request: append +accept-loss to the ID to discard it anyway"
             }
         }
     }

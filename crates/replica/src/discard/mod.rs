@@ -1,16 +1,20 @@
 //! The names of requests, and the operator's orders to discard them (`discard-requests`).
 //!
-//! A request is logged before it runs. One that exhausts the memory or never ends does so on every replica, and again at each start. The
-//! operator then starts every node with an order to discard it:
+//! A request is logged before it runs. One that exhausts the memory or never ends does so on every replica,
+//! and again at each start. The operator then starts every node with an order to discard it:
 //!
-//! 1. Each replica *holds* before the entry. It promises, durably, not to apply the entry in any other way on its own.
-//! 2. It asks all members that have data ([`agreement`]). If one has applied the entry, that state wins, and the others copy its snapshot.
-//! 3. If all of them hold for the same requests, each applies the entry without those, and saves a snapshot before it goes on.
-//! 4. The index of the entry becomes the shard's *barrier*: nobody may get past it by applying the log. Each replica purges its log up to
-//!    there, so that restarts, new members and backups start from a snapshot. Leaders report the barrier to members that have missed it.
+//! 1. Each replica *holds* before the entry. It promises, durably, not to apply the entry in any other way on
+//!    its own.
+//! 2. It asks all members that have data ([`agreement`]). If one has applied the entry, that state wins, and
+//!    the others copy its snapshot.
+//! 3. If all of them hold for the same requests, each applies the entry without those, and saves a snapshot
+//!    before it goes on.
+//! 4. The index of the entry becomes the shard's *barrier*: nobody may get past it by applying the log. Each
+//!    replica purges its log up to there, so that restarts, new members and backups start from a snapshot.
+//!    Leaders report the barrier to members that have missed it.
 //!
-//! Neither the log nor a snapshot records a discard, so it works at every cluster version. `raft::discards` keeps the promise and the
-//! barrier, and `replica::discard` takes the steps.
+//! Neither the log nor a snapshot records a discard, so it works at every cluster version. `raft::discards`
+//! keeps the promise and the barrier, and `replica::discard` takes the steps.
 
 pub(crate) mod agreement;
 #[cfg(test)]
@@ -40,7 +44,8 @@ pub(crate) struct RequestId {
     pub(crate) shard: u32,
     pub(crate) index: u64,
     pub(crate) place: Place,
-    /// Covers the other fields and the entry's random seed. So a mistyped ID names nothing, and neither does that of another cluster.
+    /// Covers the other fields and the entry's random seed. So a mistyped ID names nothing, and neither does
+    /// that of another cluster.
     checksum: u32,
 }
 
@@ -84,7 +89,8 @@ impl fmt::Display for RequestId {
     }
 }
 
-/// The operator's order to discard one request. Its options belong to that request, so a forgotten one weakens no later discard.
+/// The operator's order to discard one request. Its options belong to that request, so a forgotten one
+/// weakens no later discard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiscardOrder {
     pub(crate) id: RequestId,
@@ -102,8 +108,8 @@ impl DiscardOrder {
     pub fn parse_all(text: &str) -> Result<Vec<Self>, String> {
         let invalid = |order| {
             format!(
-                "discard-requests: `{order}` is invalid. Copy the ID from the log, such as 8214:3:9f3a12bc. It may be followed by \
-                 +accept-loss and +without-NODE"
+                "discard-requests: `{order}` is invalid. Copy the ID from the log, such as 8214:3:9f3a12bc. \
+                 It may be followed by +accept-loss and +without-NODE"
             )
         };
         let orders = text.split(',').map(str::trim).filter(|order| !order.is_empty());

@@ -42,7 +42,8 @@ impl RunHistory {
         self.nonces.truncate(RUNS_MAX);
     }
 
-    /// How many of the latest runs it has, without a gap. Earlier releases keep no history, so none of these runs was theirs.
+    /// How many of the latest runs it has, without a gap. Earlier releases keep no history, so none of these
+    /// runs was theirs.
     pub(crate) fn length(&self) -> u64 {
         self.nonces.len() as u64
     }
@@ -73,8 +74,8 @@ impl Cause {
                     .to_owned()
             }
             Self::OtherHistory { shard, index } => format!(
-                "its log {shard} has another history than the cluster at entry {index}, because a data directory was restored from an \
-                 older copy"
+                "its log {shard} has another history than the cluster at entry {index}, because a data \
+                 directory was restored from an older copy"
             ),
         }
     }
@@ -83,17 +84,18 @@ impl Cause {
     fn explain(self, id: NodeId) -> String {
         let cause = self.describe();
         format!(
-            "node {id} has stopped: {cause}. Keep its data directory, which may have the only copy of acknowledged writes. If the cluster \
-             serves all its keys, run QUORATE NODE REMOVE {id} and start the node with --join on an empty directory. Otherwise follow the runbook \
-             \"Volume restore\""
+            "node {id} has stopped: {cause}. Keep its data directory, which may have the only copy of \
+             acknowledged writes. If the cluster serves all its keys, run QUORATE NODE REMOVE {id} and start \
+             the node with --join on an empty directory. Otherwise follow the runbook \"Volume restore\""
         )
     }
 }
 
 fn open_conflict_warning(own: NodeId, other: NodeId) -> String {
     format!(
-        "nodes {own} and {other} have different histories, because a data directory was restored from an older copy. Both may have \
-         acknowledged writes. Start all voters. If the cluster then has no leader, follow the runbook \"Volume restore\""
+        "nodes {own} and {other} have different histories, because a data directory was restored from an \
+         older copy. Both may have acknowledged writes. Start all voters. If the cluster then has no leader, \
+         follow the runbook \"Volume restore\""
     )
 }
 
@@ -101,7 +103,8 @@ fn open_conflict_warning(own: NodeId, other: NodeId) -> String {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Contradiction {
     pub(crate) cause: Cause,
-    /// The last entry of log 0 that the cluster has too, if that is known, and until the writes after it are listed.
+    /// The last entry of log 0 that the cluster has too, if that is known, and until the writes after it are
+    /// listed.
     pub(crate) common: Option<u64>,
     /// The bus addresses of the members of the other history, which this node's log may not list.
     pub(crate) addresses: Vec<String>,
@@ -111,7 +114,8 @@ pub(crate) struct Contradiction {
 #[derive(Debug)]
 pub struct Contradicted {
     message: String,
-    /// Whether the node has yet to list its writes and to inform the other members, which its next start does.
+    /// Whether the node has yet to list its writes and to inform the other members, which its next start
+    /// does.
     pub needs_restart: bool,
 }
 
@@ -166,7 +170,8 @@ impl Identity {
         self.known().members.values().map(|member| member.bus.clone()).collect()
     }
 
-    /// Whether a member has reported that the log lacks acknowledged entries, and this node has not caught up since.
+    /// Whether a member has reported that the log lacks acknowledged entries, and this node has not caught up
+    /// since.
     pub fn is_distrusted(&self) -> bool {
         self.stored().is_distrusted
     }
@@ -179,7 +184,8 @@ impl Identity {
         self.stored().contradiction.clone()
     }
 
-    /// Stores that this node cannot continue, which ends its Raft connections. Returns the error to stop with.
+    /// Stores that this node cannot continue, which ends its Raft connections. Returns the error to stop
+    /// with.
     pub(crate) fn store_contradiction(&self, contradiction: Contradiction) -> io::Error {
         let error = Contradicted::error(self.node_id(), contradiction.cause, true);
         self.update(|file| _ = file.contradiction.get_or_insert(contradiction));
@@ -223,7 +229,8 @@ impl Identity {
         }
     }
 
-    /// Makes the runs of a recovered data directory follow the last one that its own log records, which it may lack. Blocks.
+    /// Makes the runs of a recovered data directory follow the last one that its own log records, which it
+    /// may lack. Blocks.
     pub(crate) fn continue_after_start(&self, recorded: u64) -> io::Result<()> {
         let mut stored = self.stored();
         stored.start = stored.start.max(recorded);
@@ -251,7 +258,8 @@ impl Identity {
             .collect()
     }
 
-    /// Changes the identity. The change holds for this run even if the disk fails. Blocks, unless nothing changes.
+    /// Changes the identity. The change holds for this run even if the disk fails. Blocks, unless nothing
+    /// changes.
     fn update(&self, change: impl FnOnce(&mut IdentityFile)) {
         let mut stored = self.stored();
         let before = stored.clone();

@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 
 use super::RunId;
 
-/// The handshake extension. It follows the `Hello`, and the response to a `Hello` that had one. Later versions may append fields, which
-/// older nodes ignore, so the protocol version need not change.
+/// The handshake extension. It follows the `Hello`, and the response to a `Hello` that had one. Later
+/// versions may append fields, which older nodes ignore, so the protocol version need not change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HelloExtension {
-    /// The highest [cluster version](quorate_keyspace::level) that the sender supports. A message that was added to the protocol is sent
-    /// only to nodes that support the version that added it (R86).
+    /// The highest [cluster version](quorate_keyspace::level) that the sender supports. A message that was
+    /// added to the protocol is sent only to nodes that support the version that added it (R86).
     pub(crate) newest: u16,
     /// Bit flags. Unknown bits are ignored.
     pub(crate) flags: u16,
@@ -74,7 +74,8 @@ impl Credentials {
 pub(crate) struct Refusal {
     /// The reason, for the rejected node's log.
     pub(crate) why: String,
-    /// The node's data directory lacks, or may lack, entries that it acknowledged. It must not vote based on its log.
+    /// The node's data directory lacks, or may lack, entries that it acknowledged. It must not vote based on
+    /// its log.
     pub(crate) distrust: bool,
 }
 
@@ -84,8 +85,8 @@ impl From<String> for Refusal {
     }
 }
 
-/// Prefixes a control message for a shard other than shard 0. It carries the sender's log position in that shard, as the handshake does for
-/// shard 0 (R49).
+/// Prefixes a control message for a shard other than shard 0. It carries the sender's log position in that
+/// shard, as the handshake does for shard 0 (R49).
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct ShardPrefix {
     pub(crate) shard: u32,

@@ -1,4 +1,5 @@
-//! The file `lost-history`: losses of acknowledged writes that no member can stop for, because no member has the writes.
+//! The file `lost-history`: losses of acknowledged writes that no member can stop for, because no member has
+//! the writes.
 //!
 //! Each line is a warning. Status shows them until the operator deletes the file.
 

@@ -1,7 +1,8 @@
-//! Node identity. A member is a specific data directory, not just a node ID, so emptied, copied and outdated directories are detected (R5).
+//! Node identity. A member is a specific data directory, not just a node ID, so emptied, copied and outdated
+//! directories are detected (R5).
 //!
-//! The *incarnation* is a random ID that a data directory gets when it is created. A *run* is one process lifetime on a directory,
-//! identified by a start counter and a random nonce.
+//! The *incarnation* is a random ID that a data directory gets when it is created. A *run* is one process
+//! lifetime on a directory, identified by a start counter and a random nonce.
 //!
 //! - `contradiction`: what a node stores when its history contradicts that of other members.
 //! - `known_losses`: lost writes that no member has.
@@ -45,7 +46,8 @@ use timeline::Timeline;
 const FILE: &str = "identity";
 /// Frozen, because release 9da9938 treats any other format as damage. Add new fields with a default instead.
 const FORMAT: u32 = 1;
-/// The format while the file has a contradiction. Earlier releases would ignore that field and vote, but they refuse this format.
+/// The format while the file has a contradiction. Earlier releases would ignore that field and vote, but they
+/// refuse this format.
 const FORMAT_STOPPED: u32 = 1001;
 /// The identity file has only a few lines, so a larger file is invalid.
 const FILE_BYTES_MAX: usize = 64 << 10;
@@ -58,7 +60,8 @@ pub(crate) struct IdentityFile {
     pub(crate) cluster: u64,
     pub(crate) incarnation: u64,
     pub(crate) start: u64,
-    /// Whether this data directory bootstrapped its cluster. No other directory may ever initialize one (R19).
+    /// Whether this data directory bootstrapped its cluster. No other directory may ever initialize one
+    /// (R19).
     founder: bool,
     /// Whether Raft was ever started on this directory. From then on the log must exist.
     pub(crate) initialized: bool,
@@ -103,7 +106,8 @@ struct Location {
 
 /// This node's identity, and what it knows about the identities of the other members.
 ///
-/// Each shard has its own instance. The instances share everything except the state about that shard's logs (R49).
+/// Each shard has its own instance. The instances share everything except the state about that shard's logs
+/// (R49).
 pub struct Identity {
     env: Env,
     path: PathBuf,
@@ -133,7 +137,8 @@ pub struct Identity {
     integrity: Arc<Integrity>,
 }
 
-/// Which nodes know that their logs may be short. A leader accepts such a node even if it lacks entries that it has acknowledged (R143).
+/// Which nodes know that their logs may be short. A leader accepts such a node even if it lacks entries that
+/// it has acknowledged (R143).
 #[derive(Default)]
 struct Recovering {
     /// Crash recovery has made this node a recovering voter.
@@ -158,13 +163,15 @@ struct KnownMembers {
     /// The nodes in the memberships that this run has applied.
     listed: BTreeSet<NodeId>,
     starts: BTreeMap<NodeId, RunId>,
-    /// Runs read from disk at startup, kept until the state machine catches up. They are only used to reject older runs.
+    /// Runs read from disk at startup, kept until the state machine catches up. They are only used to reject
+    /// older runs.
     stored: BTreeMap<NodeId, RunId>,
     /// Runs that this node has seen and that are not in the replicated record yet.
     seen: BTreeMap<NodeId, RunId>,
     /// Runs that were admitted although it was unknown whether the member's previous run is still alive.
     undecided: BTreeMap<NodeId, RunId>,
-    /// When each node has last shown another history without either node stopping. The two logs store that conflict.
+    /// When each node has last shown another history without either node stopping. The two logs store that
+    /// conflict.
     open_conflicts: BTreeMap<NodeId, Instant>,
     losses: known_losses::KnownLosses,
     /// The highest cluster version that each peer reported in its handshake.
@@ -174,7 +181,8 @@ struct KnownMembers {
 /// What this node knows about the logs of one shard.
 #[derive(Default)]
 struct LogPositions {
-    /// The term in which this node leads or last led, and each member's last acknowledged index in that term, with its run.
+    /// The term in which this node leads or last led, and each member's last acknowledged index in that term,
+    /// with its run.
     acknowledged: (u64, BTreeMap<NodeId, (u64, RunId)>),
     /// The first result of `position`.
     opened: (u64, u64),
@@ -205,14 +213,16 @@ impl KnownMembers {
     }
 }
 
-/// The rejection sent to a removed node. Do not reword it: [`Identity::note_denied`] compares the text, also on released versions.
+/// The rejection sent to a removed node. Do not reword it: [`Identity::note_denied`] compares the text, also
+/// on released versions.
 fn not_a_member_message(id: NodeId) -> String {
     format!(
         "node {id} is not a member of the cluster: to join it anew, empty its folder and start it with --join"
     )
 }
 
-/// The prefix of the rejection sent to a copy of a running node. Do not reword it: the receiver matches it, also on released versions.
+/// The prefix of the rejection sent to a copy of a running node. Do not reword it: the receiver matches it,
+/// also on released versions.
 const COPY_PREFIX: &str = "this folder is a copy of that of node ";
 
 /// The full rejection sent to such a copy.
@@ -220,13 +230,15 @@ pub(crate) fn copy_message(id: NodeId, member: &Member) -> String {
     format!("{COPY_PREFIX}{id}, which runs, and is reached at {}", member.addr)
 }
 
-/// Whether `run` is superseded by `newest`: it is an earlier start, or another copy with the same start count.
+/// Whether `run` is superseded by `newest`: it is an earlier start, or another copy with the same start
+/// count.
 fn is_older(run: RunId, newest: RunId) -> bool {
     run.0 < newest.0 || run.0 == newest.0 && run.1 != newest.1
 }
 
 impl Identity {
-    /// Reads or creates the identity of a data directory, and increments its start count. Blocks; call it only at startup.
+    /// Reads or creates the identity of a data directory, and increments its start count. Blocks; call it
+    /// only at startup.
     pub fn open(env: &Env, dir: &Path) -> io::Result<Arc<Self>> {
         let found = Self::stored_in(env, dir)?;
         let new = found.is_none();
@@ -325,13 +337,15 @@ impl Identity {
         &self.integrity
     }
 
-    /// Records the result of crash recovery: whether this node starts as a recovering voter, and whether its log has lost a damaged tail.
+    /// Records the result of crash recovery: whether this node starts as a recovering voter, and whether its
+    /// log has lost a damaged tail.
     pub fn set_recovery(&self, has_doubts: bool, has_cut_tail: bool) {
         let recovering = &mut *self.recovering();
         (recovering.has_doubts, recovering.has_cut_tail) = (has_doubts, has_cut_tail);
     }
 
-    /// Records whether a member's run has declared itself recovering in a handshake. Call it before [`Self::check`].
+    /// Records whether a member's run has declared itself recovering in a handshake. Call it before
+    /// [`Self::check`].
     pub(crate) fn note_recovering(&self, id: NodeId, run: RunId, extension: Option<HelloExtension>) {
         let is_member = self.known().members.contains_key(&id);
         if is_member && extension.is_some_and(|extension| extension.flags & HelloExtension::RECOVERING != 0) {
@@ -348,8 +362,8 @@ impl Identity {
         self.shard
     }
 
-    /// Writes a member identity and the cluster secret to a data directory that has no identity. A node may start on the directory from
-    /// then on, so the data and the log must already be there. Blocks.
+    /// Writes a member identity and the cluster secret to a data directory that has no identity. A node may
+    /// start on the directory from then on, so the data and the log must already be there. Blocks.
     pub(crate) fn create_member(
         env: &Env,
         dir: &Path,
@@ -407,8 +421,9 @@ impl Identity {
         Ok(Self::stored_in(env, dir)?.is_some_and(|stored| stored.node_id != 0))
     }
 
-    /// Whether the data directory looks like a copy: both its file IDs and the node's address differ from the last start. Either change
-    /// alone is normal, because file systems may renumber files at each mount and hosts get new addresses.
+    /// Whether the data directory looks like a copy: both its file IDs and the node's address differ from the
+    /// last start. Either change alone is normal, because file systems may renumber files at each mount and
+    /// hosts get new addresses.
     #[must_use]
     pub fn looks_copied(&self, file: &str, bus: &str) -> bool {
         let stored = self.stored();
@@ -430,8 +445,9 @@ impl Identity {
     pub fn copy_advice(&self) -> String {
         let dir = self.path.parent().expect("the file is in the data directory").display();
         format!(
-            "To inspect the copy, or to continue with it alone, turn it into a separate database: quorate recover --data-dir {dir} \
-             --accept-loss --node-id {} --separate. If it replaces the original, which must never run again, start it once with --moved",
+            "To inspect the copy, or to continue with it alone, turn it into a separate database: quorate \
+             recover --data-dir {dir} --accept-loss --node-id {} --separate. If it replaces the original, \
+             which must never run again, start it once with --moved",
             self.node_id()
         )
     }
@@ -492,7 +508,8 @@ impl Identity {
         self.known().newest.insert(id, extension.map_or(level::OLDEST, |extension| extension.newest));
     }
 
-    /// The highest cluster version that another node supports, or the oldest version if it has not reported one yet.
+    /// The highest cluster version that another node supports, or the oldest version if it has not reported
+    /// one yet.
     pub fn max_level_of(&self, id: NodeId) -> u16 {
         self.known().newest.get(&id).copied().unwrap_or(level::OLDEST)
     }
@@ -502,7 +519,8 @@ impl Identity {
         self.stored().witness
     }
 
-    /// Sets whether this node is a witness. The role is persisted when the node becomes a member, and cannot change afterwards.
+    /// Sets whether this node is a witness. The role is persisted when the node becomes a member, and cannot
+    /// change afterwards.
     pub fn set_witness(&self, witness: bool) -> io::Result<()> {
         let mut stored = self.stored();
         if stored.node_id != 0 && stored.witness != witness {
@@ -510,8 +528,8 @@ impl Identity {
                 if stored.witness { ("a witness", "with") } else { ("a node with data", "without") };
             let (dir, id) = (self.dir().display(), stored.node_id);
             return Err(io::Error::other(format!(
-                "{dir} is the data directory of {kind}: start it {with} --role witness. To change its role, run QUORATE NODE REMOVE \
-                 {id}, empty the directory, and start the node with --join"
+                "{dir} is the data directory of {kind}: start it {with} --role witness. To change its role, \
+                 run QUORATE NODE REMOVE {id}, empty the directory, and start the node with --join"
             )));
         }
         stored.witness = witness;
@@ -548,7 +566,8 @@ impl Identity {
         [stored.previous_secret, stored.secret, stored.next_secret].contains(&Some(secret.checksum()))
     }
 
-    /// Durably records the secrets of a running node. Blocks, but without holding the lock that the Raft side takes.
+    /// Durably records the secrets of a running node. Blocks, but without holding the lock that the Raft side
+    /// takes.
     pub(crate) fn record_secrets(&self, current: &Secret, next: Option<&Secret>) -> io::Result<()> {
         let old = self.stored().clone();
         let (secret, next_secret) = (Some(current.checksum()), next.map(Secret::checksum));
@@ -634,7 +653,8 @@ impl Identity {
         expelled.map(|(first, last)| (first.elapsed(), last.elapsed()))
     }
 
-    /// Handles a member's report that this data directory is an older copy, lacks acknowledged entries, or is a copy of a running node.
+    /// Handles a member's report that this data directory is an older copy, lacks acknowledged entries, or is
+    /// a copy of a running node.
     pub(crate) fn set_distrusted(&self, why: &str) {
         if why.starts_with(COPY_PREFIX) {
             self.copied.send_replace(Some(why.to_owned()));
@@ -653,14 +673,16 @@ impl Identity {
         self.recovering().distrusted_at.is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Waits until a member reports that this data directory is a copy of a running node. Returns the message to exit with.
+    /// Waits until a member reports that this data directory is a copy of a running node. Returns the message
+    /// to exit with.
     pub(crate) async fn wait_for_copy_report(&self) -> String {
         let mut copied = self.copied.subscribe();
         let why = copied.wait_for(Option::is_some).await.expect("`self` owns the sender").clone();
         format!("{}. {}", why.unwrap_or_default(), self.copy_advice())
     }
 
-    /// Returns the member that the credentials claim to be, if they name its data directory but not the run that this node knows.
+    /// Returns the member that the credentials claim to be, if they name its data directory but not the run
+    /// that this node knows.
     pub(crate) fn conflicting_member(&self, id: NodeId, it: &Credentials) -> Option<Member> {
         let known = self.known();
         let member = known.members.get(&id)?;
@@ -683,17 +705,18 @@ impl Identity {
         self.known().members.get(&id).is_some_and(|member| member.bus == addr)
     }
 
-    /// Waits for the next report that this data directory cannot be trusted. A report since the last call counts.
+    /// Waits for the next report that this data directory cannot be trusted. A report since the last call
+    /// counts.
     pub(crate) async fn distrusted(&self) {
         self.distrusted.notified().await;
     }
 
-    /// Records that a run of member `id` acknowledged the log up to `index`. Call it before the leader of `term` counts the
-    /// acknowledgement.
+    /// Records that a run of member `id` acknowledged the log up to `index`. Call it before the leader of
+    /// `term` counts the acknowledgement.
     ///
     /// # Errors
-    /// If a later run of the member was admitted meanwhile. That run was checked against the acknowledgements up to then, so the disk of
-    /// the earlier run no longer counts.
+    /// If a later run of the member was admitted meanwhile. That run was checked against the acknowledgements
+    /// up to then, so the disk of the earlier run no longer counts.
     pub(crate) fn record_acknowledged(
         &self,
         term: u64,
@@ -733,7 +756,8 @@ impl Identity {
         }
     }
 
-    /// Forgets the acknowledgements because this node does not lead in `term`. Another leader may have truncated those entries.
+    /// Forgets the acknowledgements because this node does not lead in `term`. Another leader may have
+    /// truncated those entries.
     pub(crate) fn forget_acknowledged(&self, term: u64) {
         let mut logs = self.logs();
         if logs.acknowledged.0 <= term {
@@ -747,8 +771,8 @@ impl Identity {
         known.members.keys().chain(known.starts.keys()).copied().collect()
     }
 
-    /// The IDs that no new member may get. The log may list a removed node whose start was never recorded. A node that catches up would
-    /// take a new member with that ID for a copy.
+    /// The IDs that no new member may get. The log may list a removed node whose start was never recorded. A
+    /// node that catches up would take a new member with that ID for a copy.
     pub fn reserved_ids(&self) -> BTreeSet<NodeId> {
         let mut ids = self.known().listed.clone();
         ids.extend(self.used_ids());
@@ -768,8 +792,9 @@ impl Identity {
     /// Applies a member's latest run from the replicated record.
     ///
     /// # Errors
-    /// If the record is about this node and names a run that this data directory lacks. Then the directory is an older
-    /// copy. A node that had only just started, and did not know the record yet, may have admitted it (R5).
+    /// If the record is about this node and names a run that this data directory lacks. Then the directory is
+    /// an older copy. A node that had only just started, and did not know the record yet, may have admitted
+    /// it (R5).
     pub fn set_known_start(&self, id: NodeId, start: u64, nonce: u64) -> io::Result<()> {
         if !self.is_shard_zero() {
             return Ok(());
@@ -810,13 +835,14 @@ impl Identity {
 
     /// Checks another node's credentials. The error tells that node's operator what to do.
     ///
-    /// An unknown node is admitted: this node's log may be too short to list it, and it may be the only node that can extend that log.
-    /// Raft's rules on votes and logs limit what an unknown node can do.
+    /// An unknown node is admitted: this node's log may be too short to list it, and it may be the only node
+    /// that can extend that log. Raft's rules on votes and logs limit what an unknown node can do.
     ///
-    /// `is_certain` means that no earlier run can still be alive. Without it, a new run is admitted but does not supersede the earlier one
-    /// (R90).
+    /// `is_certain` means that no earlier run can still be alive. Without it, a new run is admitted but does
+    /// not supersede the earlier one (R90).
     pub(crate) fn check(&self, id: NodeId, it: &Credentials, is_certain: bool) -> Result<(), Refusal> {
-        // A witness learns of starts outside its log, so it may know starts of members that its log does not list yet.
+        // A witness learns of starts outside its log, so it may know starts of members that its log does not
+        // list yet.
         let starts_follow_log = !self.is_witness();
         let mut known = self.known();
         let was_heard_of = known.former.contains(&id) || starts_follow_log && known.starts.contains_key(&id);
@@ -827,8 +853,9 @@ impl Identity {
             && member.incarnation != it.incarnation
         {
             return Err(format!(
-                "node {id} is a member with another data directory: if its disk is lost, run QUORATE NODE REMOVE {id} on any member \
-                 and start the new node with --join and without --node-id; otherwise start it on its own data directory"
+                "node {id} is a member with another data directory: if its disk is lost, run QUORATE NODE \
+                 REMOVE {id} on any member and start the new node with --join and without --node-id; \
+                 otherwise start it on its own data directory"
             )
             .into());
         }
@@ -839,9 +866,9 @@ impl Identity {
         let mut runs = newest.iter().chain(known.stored.get(&id));
         if let Some((later, _)) = runs.find(|run| is_older(it.run(), **run)) {
             let why = format!(
-                "the data directory of node {id} is an older copy: its start count is {}, but the cluster has seen start {later}. \
-                 It may lack writes that it acknowledged. If the cluster has a leader, run QUORATE NODE REMOVE {id} and start the node \
-                 with --join on an empty directory",
+                "the data directory of node {id} is an older copy: its start count is {}, but the cluster \
+                 has seen start {later}. It may lack writes that it acknowledged. If the cluster has a \
+                 leader, run QUORATE NODE REMOVE {id} and start the node with --join on an empty directory",
                 it.start
             );
             return Err(Refusal { why, distrust: true });
@@ -859,8 +886,8 @@ impl Identity {
         Ok(())
     }
 
-    /// Checks that a run of a member still has the entries that its earlier runs acknowledged in this shard, given its last index and vote
-    /// term.
+    /// Checks that a run of a member still has the entries that its earlier runs acknowledged in this shard,
+    /// given its last index and vote term.
     pub(crate) fn check_log(&self, id: NodeId, run: RunId, (last, term): (u64, u64)) -> Result<(), Refusal> {
         let mut logs = self.logs();
         // A run cannot lose entries, but the position that it reports may predate its latest acknowledgement.
@@ -873,9 +900,10 @@ impl Identity {
         let of =
             if self.is_shard_zero() { String::new() } else { format!(" of shard {}", self.shard.number()) };
         let why = format!(
-            "node {id} comes back with less than it acknowledged: its log{of} ends at index {last}, but it had index {acknowledged} \
-             on disk. Its data directory is an older copy or was damaged. If the cluster serves, run QUORATE NODE REMOVE {id} and \
-             start the node with --join on an empty directory. Otherwise follow the runbook \"Volume restore\""
+            "node {id} comes back with less than it acknowledged: its log{of} ends at index {last}, but it \
+             had index {acknowledged} on disk. Its data directory is an older copy or was damaged. If the \
+             cluster serves, run QUORATE NODE REMOVE {id} and start the node with --join on an empty \
+             directory. Otherwise follow the runbook \"Volume restore\""
         );
         logs.lacking = Some((Instant::now(), why.clone()));
         // The leader of a later term may have truncated the log legitimately.
@@ -891,7 +919,8 @@ impl Identity {
         self.logs().short_run.filter(|(at, _)| at.elapsed() < within).map(|(_, run)| run)
     }
 
-    /// The message of the last rejection for missing acknowledged entries in this shard, if it happened within `within`.
+    /// The message of the last rejection for missing acknowledged entries in this shard, if it happened
+    /// within `within`.
     #[must_use]
     pub fn recent_log_rejection(&self, within: Duration) -> Option<String> {
         self.logs().lacking.clone().filter(|(at, _)| at.elapsed() < within).map(|(_, why)| why)
@@ -966,9 +995,10 @@ fn parse(path: &Path, bytes: &[u8]) -> io::Result<IdentityFile> {
 
 fn damaged(path: &Path, why: &str) -> io::Error {
     let text = format!(
-        "{} is damaged: {why}. Without it the node cannot prove which member it is: if other nodes have the data, remove the member \
-         from the cluster (QUORATE NODE REMOVE) and join again with an empty data directory. Otherwise keep the directory, and restore \
-         a backup, or put the file back from a copy and run `quorate recover`",
+        "{} is damaged: {why}. Without it the node cannot prove which member it is: if other nodes have the \
+         data, remove the member from the cluster (QUORATE NODE REMOVE) and join again with an empty data \
+         directory. Otherwise keep the directory, and restore a backup, or put the file back from a copy and \
+         run `quorate recover`",
         path.display()
     );
     io::Error::new(io::ErrorKind::InvalidData, text)

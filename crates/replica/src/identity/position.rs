@@ -1,12 +1,14 @@
 //! The identity of a position in a log.
 //!
-//! After a rollback of data directories, indexes and terms repeat. The checksum of a batch does not, because it covers the random seed
-//! that the leader has drawn. A *summary* is a sorted list of some positions of one log: the last entry of each term, and a few of its
-//! first ones. Each position is a fact, so an incomplete summary can miss a conflict, but cannot invent one.
+//! After a rollback of data directories, indexes and terms repeat. The checksum of a batch does not, because
+//! it covers the random seed that the leader has drawn. A *summary* is a sorted list of some positions of one
+//! log: the last entry of each term, and a few of its first ones. Each position is a fact, so an incomplete
+//! summary can miss a conflict, but cannot invent one.
 
 use serde::{Deserialize, Serialize};
 
-/// The entries of a term that a summary has, counted from its first one. That one is blank, and membership entries may follow it.
+/// The entries of a term that a summary has, counted from its first one. That one is blank, and membership
+/// entries may follow it.
 pub(crate) const SAMPLED_OFFSETS: [u64; 6] = [0, 1, 2, 4, 8, 16];
 /// A summary has the newest positions up to this number, which covers at least 146 terms.
 const POSITIONS_MAX: usize = 1024;
@@ -57,7 +59,8 @@ pub(crate) fn first_collision(own: &[Position], other: &[Position]) -> Option<u6
 
 /// The first index at which two logs certainly have different terms. Both lists are sorted.
 ///
-/// The terms of a log never decrease. So an entry conflicts with any entry of a lower term at the same or a later index.
+/// The terms of a log never decrease. So an entry conflicts with any entry of a lower term at the same or a
+/// later index.
 pub(crate) fn first_term_conflict(own: &[Position], other: &[Position]) -> Option<u64> {
     let first_above = |higher: &[Position], lower: &[Position]| {
         let is_above = |position: &&Position| {
@@ -75,10 +78,12 @@ pub(crate) fn is_fork_point(own: &[Position], other: &[Position], index: u64) ->
     is_sampled && term_at(own, before).is_some_and(|term| term_at(other, before) == Some(term))
 }
 
-/// Whether `other` has enough positions for a comparison up to the entry `end` of `own`. If not, the lack of a conflict proves nothing.
+/// Whether `other` has enough positions for a comparison up to the entry `end` of `own`. If not, the lack of
+/// a conflict proves nothing.
 pub(crate) fn covers(other: &[Position], own: &[Position], end: u64) -> bool {
     let Some(term) = term_at(own, end) else { return true };
-    // Both sides of a fork may have used this term, so they must share a checksum in it. A log that starts at `end` has none.
+    // Both sides of a fork may have used this term, so they must share a checksum in it. A log that starts at
+    // `end` has none.
     let checksummed = Vec::from_iter(own.iter().filter(|it| it.term == term && it.checksum.is_some()));
     let shares_checksum = checksummed.is_empty() || checksummed.into_iter().any(|it| other.contains(it));
     term_at(other, end) == Some(term) && shares_checksum

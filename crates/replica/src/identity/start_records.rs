@@ -1,7 +1,8 @@
 //! The replicated record of each member's start count, which exposes an older copy of a data directory (R5).
 //!
-//! The record is part of the replicated settings of shard 0. A restarted node has that state only after it has loaded its snapshot and
-//! learned the commit index from a leader. It votes before then, so it first reads the record directly from disk.
+//! The record is part of the replicated settings of shard 0. A restarted node has that state only after it
+//! has loaded its snapshot and learned the commit index from a leader. It votes before then, so it first
+//! reads the record directly from disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,8 +38,8 @@ pub(crate) fn in_metadata(directory: &BTreeMap<String, Vec<u8>>) -> impl Iterato
     records.filter_map(|(name, value)| decode(name.as_bytes(), value))
 }
 
-/// Reads each member's latest run from a snapshot up to index `covered` and the log after it. Uncommitted entries count too, because a
-/// leader has admitted that run. Blocks.
+/// Reads each member's latest run from a snapshot up to index `covered` and the log after it. Uncommitted
+/// entries count too, because a leader has admitted that run. Blocks.
 ///
 /// # Errors
 /// If the snapshot or the log cannot be read. A node that knows less than its disk must not vote.
@@ -70,8 +71,8 @@ fn in_snapshot(snapshots: &SnapshotStore, file: &SnapshotFile) -> io::Result<BTr
         match Restore::metadata(&head) {
             Ok(Some(directory)) => return Ok(in_metadata(&directory).collect()),
             Ok(None) => {}
-            // The checksums are valid, so loading the snapshot will fail in the same way. The node then exits and names the version that it
-            // needs.
+            // The checksums are valid, so loading the snapshot will fail in the same way. The node then exits
+            // and names the version that it needs.
             Err(_) => break,
         }
     }

@@ -1,6 +1,8 @@
-//! Timelines. A takeover, a forced recovery and a restore each fork the history: the new log may lack the end of the earlier one (R194).
+//! Timelines. A takeover, a forced recovery and a restore each fork the history: the new log may lack the end
+//! of the earlier one (R194).
 //!
-//! Only nodes on the same timeline exchange Raft messages. So the old members can neither overwrite the new log nor raise its term.
+//! Only nodes on the same timeline exchange Raft messages. So the old members can neither overwrite the new
+//! log nor raise its term.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,14 +23,15 @@ pub(crate) const TERMS_PER_NODE: u64 = 1024;
 const ANCESTRY_MAX: usize = 256;
 /// A timeline remembers this many former addresses, clusters and timelines.
 const LINEAGE_MAX: usize = 64;
-/// As a predecessor: any cluster that has the same secret, and that expects one of its members at this node's address. Only the
-/// node that the operator has placed there announces it.
+/// As a predecessor: any cluster that has the same secret, and that expects one of its members at this node's
+/// address. Only the node that the operator has placed there announces it.
 pub(crate) const ANY_CLUSTER: u64 = 0;
 
 /// The part of the log that a timeline has inherited: each term with its last index, oldest first.
 pub type Ancestry = Vec<(u64, u64)>;
 
-/// The term with which `node` starts a timeline now. It exceeds `used`, and the term of every fork that was made at least a second earlier.
+/// The term with which `node` starts a timeline now. It exceeds `used`, and the term of every fork that was
+/// made at least a second earlier.
 pub(crate) fn fork_term(used: u64, now_ms: u64, node: NodeId, level: u16) -> u64 {
     let block = if behaviour(level).forks_by_timeline { FORK_TERMS } else { TAKEOVER_TERMS };
     fork_term_at(now_ms).max((used / block + 1) * block) + node * TERMS_PER_NODE % FORK_TERMS
@@ -40,7 +43,8 @@ pub(crate) fn fork_term(used: u64, now_ms: u64, node: NodeId, level: u16) -> u64
 pub struct Lineage {
     /// The term in which `quorate recover` or `quorate restore` has created this cluster, or 0.
     pub created: u64,
-    /// The term of the last fork that an operator has ordered. An automatic takeover never stops a cluster that has replaced its own.
+    /// The term of the last fork that an operator has ordered. An automatic takeover never stops a cluster
+    /// that has replaced its own.
     pub ordered: u64,
     /// The IDs of the clusters that this one has replaced.
     pub predecessors: Vec<u64>,
@@ -67,8 +71,8 @@ impl Lineage {
         lineage
     }
 
-    /// Whether a member of the `earlier` timeline has made this fork instead of joining it. No log is forced before all members have
-    /// joined, so the logs of both are still those of one Raft group.
+    /// Whether a member of the `earlier` timeline has made this fork instead of joining it. No log is forced
+    /// before all members have joined, so the logs of both are still those of one Raft group.
     fn is_concurrent_with(&self, earlier: &Self) -> bool {
         self.continues.iter().any(|term| earlier.continues.contains(term))
             && self.members.iter().all(|it| earlier.members.contains(it))
@@ -82,7 +86,8 @@ pub struct Timeline {
     pub term: u64,
     /// What it has inherited of log 0.
     pub ancestry: Ancestry,
-    /// Whether this node knows that the fork is final. That of a takeover is final once its entry is committed.
+    /// Whether this node knows that the fork is final. That of a takeover is final once its entry is
+    /// committed.
     pub is_committed: bool,
     /// The highest term of a takeover in which this node has agreed to take part.
     pub promised: u64,
@@ -96,10 +101,12 @@ pub struct Timeline {
     /// This node votes only for logs that end in this term or a later one. `None` stands for `term`.
     #[serde(default)]
     pub election_floor: Option<u64>,
-    /// If a later timeline has no place for this node: the ancestry of that timeline, until the lost writes are listed.
+    /// If a later timeline has no place for this node: the ancestry of that timeline, until the lost writes
+    /// are listed.
     #[serde(default)]
     pub superseded_by: Option<Ancestry>,
-    /// Whether this recovered cluster has never started, and replaces its predecessor only if that has not come back by then.
+    /// Whether this recovered cluster has never started, and replaces its predecessor only if that has not
+    /// come back by then.
     #[serde(default)]
     pub is_provisional: bool,
 }
@@ -164,7 +171,8 @@ impl Timeline {
         ancestry.split_off(ancestry.len().saturating_sub(ANCESTRY_MAX))
     }
 
-    /// The timeline that starts with `term`. It keeps the `members` that are not `lost`, and fences the others.
+    /// The timeline that starts with `term`. It keeps the `members` that are not `lost`, and fences the
+    /// others.
     #[must_use]
     pub fn fork(
         &self,
@@ -294,7 +302,8 @@ impl IdentityFile {
 }
 
 impl Identity {
-    /// What this node must do about a node of `cluster` that is on the timeline `other`. `None` unless that supersedes its own.
+    /// What this node must do about a node of `cluster` that is on the timeline `other`. `None` unless that
+    /// supersedes its own.
     pub fn transition_to(
         &self,
         cluster: u64,
@@ -322,7 +331,8 @@ impl Identity {
         stored.save(&self.env, &self.path)
     }
 
-    /// Whether `backup-to` names the location of the cluster that this one was copied from, and must be cleared.
+    /// Whether `backup-to` names the location of the cluster that this one was copied from, and must be
+    /// cleared.
     pub fn has_foreign_backups(&self) -> bool {
         self.stored().has_foreign_backups
     }
@@ -352,31 +362,35 @@ impl Identity {
         Ok(())
     }
 
-    /// The cluster ID in the names of backups. It differs for each timeline, because their logs do not continue each other.
+    /// The cluster ID in the names of backups. It differs for each timeline, because their logs do not
+    /// continue each other.
     pub fn backup_cluster(&self) -> String {
         let stored = self.stored();
         format!("{:016x}", stored.cluster ^ stored.timeline.term.reverse_bits())
     }
 
-    /// The cluster ID that handshakes compare. It differs for each timeline, and no other node has that of a detached node.
+    /// The cluster ID that handshakes compare. It differs for each timeline, and no other node has that of a
+    /// detached node.
     pub(crate) fn bus_cluster(&self) -> u64 {
         self.bus_cluster.load(Ordering::SeqCst)
     }
 
-    /// What the handshake of this shard XORs into [`Self::bus_cluster`], so that a closed shard never talks to its successor (R231).
+    /// What the handshake of this shard XORs into [`Self::bus_cluster`], so that a closed shard never talks
+    /// to its successor (R231).
     pub(crate) fn generation_mask(&self) -> u64 {
         generation_mask(self.shard.generation())
     }
 
-    /// Like [`Self::bus_cluster`], but a detached node has that of the timeline that its files belong to (R198).
+    /// Like [`Self::bus_cluster`], but a detached node has that of the timeline that its files belong to
+    /// (R198).
     pub(crate) fn repair_cluster(&self) -> u64 {
         let mut attached = self.stored().clone();
         (attached.timeline.is_fenced, attached.timeline.promised) = (false, attached.timeline.term);
         attached.bus_cluster()
     }
 
-    /// The lowest term in which this node may propose writes. A leader that has kept its term across a fork would issue the fencing tokens
-    /// of the earlier timeline (R195).
+    /// The lowest term in which this node may propose writes. A leader that has kept its term across a fork
+    /// would issue the fencing tokens of the earlier timeline (R195).
     pub(crate) fn proposal_floor(&self) -> u64 {
         self.proposal_floor.load(Ordering::SeqCst)
     }
@@ -386,7 +400,8 @@ impl Identity {
         TimelineGuard(self.bus_cluster.clone(), bus_cluster)
     }
 
-    /// Whether a log that ends in this term may be elected. Until it has the entry of the takeover, it lists the former voters (R160).
+    /// Whether a log that ends in this term may be elected. Until it has the entry of the takeover, it lists
+    /// the former voters (R160).
     pub fn may_lead_after(&self, last_term: u64) -> bool {
         let timeline = &self.stored().timeline;
         !self.is_shard_zero()
@@ -395,7 +410,8 @@ impl Identity {
     }
 }
 
-/// What a generation of logs changes in a cluster ID. It is 0 for the first generation, and different for each.
+/// What a generation of logs changes in a cluster ID. It is 0 for the first generation, and different for
+/// each.
 #[must_use]
 pub fn generation_mask(generation: u32) -> u64 {
     u64::from(generation).wrapping_mul(0x9e37_79b9_7f4a_7c15)

@@ -1,7 +1,7 @@
 //! Which request a node is applying, for other threads and for its next start.
 //!
-//! Apply publishes its position in memory, which costs one store for each element. A system call for each entry would be too expensive,
-//! so the position reaches the [file](record) only when it is likely to matter:
+//! Apply publishes its position in memory, which costs one store for each element. A system call for each
+//! entry would be too expensive, so the position reaches the [file](record) only when it is likely to matter:
 //!
 //! | when | the record |
 //! |---|---|
@@ -35,7 +35,8 @@ use running::Running;
 pub use record::RECORD_FILE;
 pub(crate) use running::{RunningEntry, stage};
 
-/// After a crash, a start records this many requests one by one. That bounds its additional time to a fraction of a second.
+/// After a crash, a start records this many requests one by one. That bounds its additional time to a
+/// fraction of a second.
 const RECORDED_REQUESTS_MAX: usize = 100_000;
 
 /// Where the records go.
@@ -47,7 +48,8 @@ pub trait RecordFile: Send + std::fmt::Debug {
     fn sync(&mut self);
 }
 
-/// Identifies what apply is doing at one moment. Two equal positions mean that it has made no progress in between.
+/// Identifies what apply is doing at one moment. Two equal positions mean that it has made no progress in
+/// between.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ApplyPosition {
     /// The shard and the index of the entry.
@@ -72,7 +74,8 @@ pub struct ApplyProgress {
     stage: AtomicU32,
     /// Whether the record must be rewritten when the next request begins.
     records_next_request: AtomicBool,
-    /// It is locked before `state`. Apply locks it only to write a record, so it does not wait for the periodic ones.
+    /// It is locked before `state`. Apply locks it only to write a record, so it does not wait for the
+    /// periodic ones.
     file: Mutex<Option<Box<dyn RecordFile>>>,
     state: Mutex<State>,
     run: Run,
@@ -94,7 +97,8 @@ struct State {
     has_caught_up: bool,
     /// How many more requests are recorded one by one.
     recorded_requests_left: usize,
-    /// The requests that the operator discards from the next entry, and the commands of the indirect ones among them.
+    /// The requests that the operator discards from the next entry, and the commands of the indirect ones
+    /// among them.
     discarded: Vec<Place>,
     discarded_commands: Vec<u8>,
     /// By shard, the name of the job that this node runs as a cross-shard transaction.
@@ -147,7 +151,8 @@ impl ApplyProgress {
         self.write(Detail::Entry);
     }
 
-    /// The node has applied all entries that were committed before its start. From now on, not every entry is recorded.
+    /// The node has applied all entries that were committed before its start. From now on, not every entry is
+    /// recorded.
     pub fn caught_up(&self) {
         let mut state = self.state();
         (state.is_catching_up, state.has_caught_up) = (false, true);
@@ -174,7 +179,8 @@ impl ApplyProgress {
         self.state().running.as_ref().map(|running| running.describe(self.stage.load(Relaxed)))
     }
 
-    /// Names the job of a shard that this node starts as a cross-shard transaction, or with `None` records its end.
+    /// Names the job of a shard that this node starts as a cross-shard transaction, or with `None` records
+    /// its end.
     pub fn set_cross_shard_job(&self, shard: usize, name: Option<String>) {
         let mut state = self.state();
         match name {
@@ -190,7 +196,8 @@ impl ApplyProgress {
         self.state().describe_jobs().unwrap_or_else(|| "a command outside the log".to_owned())
     }
 
-    /// Records the running cross-shard jobs, because a command outside the log is slow and the process may be about to be killed.
+    /// Records the running cross-shard jobs, because a command outside the log is slow and the process may be
+    /// about to be killed.
     pub fn record_slow_command(&self) {
         let mut state = self.state();
         if !state.jobs.is_empty() && !std::mem::replace(&mut state.blames_jobs, true) {
@@ -207,12 +214,14 @@ impl ApplyProgress {
         }
     }
 
-    /// Records the running entry as slow, because the process may be about to be killed. `names_request` if the request is slow too.
+    /// Records the running entry as slow, because the process may be about to be killed. `names_request` if
+    /// the request is slow too.
     pub fn record_slow_entry(&self, names_request: bool) {
         self.write(if names_request { Detail::Request } else { Detail::Entry });
     }
 
-    /// Writes the last record of this run, and keeps it true: no entry can begin or end any more. The caller must end the process.
+    /// Writes the last record of this run, and keeps it true: no entry can begin or end any more. The caller
+    /// must end the process.
     pub fn record_end(&self) {
         let mut file = lock(&self.file);
         let state = self.state();
@@ -223,7 +232,8 @@ impl ApplyProgress {
         std::mem::forget((state, file));
     }
 
-    /// Called before an entry is applied. Returns whether its requests are recorded one by one, so that they must run serially.
+    /// Called before an entry is applied. Returns whether its requests are recorded one by one, so that they
+    /// must run serially.
     pub(crate) fn begin_entry(&self, entry: RunningEntry) -> bool {
         self.stage.store(stage::HOUSEKEEPING, Relaxed);
         let mut state = self.state();
@@ -286,7 +296,8 @@ impl ApplyProgress {
         }
     }
 
-    /// Discards the indirect requests among `places` from the entry that `apply` applies. Also returns their commands, in RESP.
+    /// Discards the indirect requests among `places` from the entry that `apply` applies. Also returns their
+    /// commands, in RESP.
     pub(crate) fn discarding<T>(&self, places: &[Place], apply: impl FnOnce() -> T) -> (T, Vec<u8>) {
         self.state().discarded = places.to_vec();
         let result = apply();
@@ -300,7 +311,8 @@ impl ApplyProgress {
         let mut file = lock(&self.file);
         let Some(file) = &mut *file else { return };
 
-        // The flags are set under the lock that `end_entry` takes, so an entry cannot end unnoticed after this position was read.
+        // The flags are set under the lock that `end_entry` takes, so an entry cannot end unnoticed after
+        // this position was read.
         let mut state = self.state();
         let detail = if detail == Detail::None && state.is_catching_up { Detail::Entry } else { detail };
         let record = self.record(&state, detail);

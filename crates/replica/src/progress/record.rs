@@ -1,7 +1,9 @@
-//! The file `applying`: how far the runs of a node have applied each log, and at which request the last one has ended.
+//! The file `applying`: how far the runs of a node have applied each log, and at which request the last one
+//! has ended.
 //!
-//! A node acknowledges a write only after it has applied it. So an *exact* record proves that the node has acknowledged nothing of a later
-//! entry. The file is written without an fsync, except for the last time in a run.
+//! A node acknowledges a write only after it has applied it. So an *exact* record proves that the node has
+//! acknowledged nothing of a later entry. The file is written without an fsync, except for the last time in a
+//! run.
 
 use std::collections::BTreeMap;
 
@@ -55,13 +57,15 @@ impl Record {
             .unwrap_or_default()
     }
 
-    /// What the record proves to `run`. The last `known_runs` runs, including that one, were of releases that write records.
+    /// What the record proves to `run`. The last `known_runs` runs, including that one, were of releases that
+    /// write records.
     fn seen_by(self, run: &Run, known_runs: u64) -> Self {
         if self.run.cluster != run.cluster {
             return Self::default();
         }
 
-        // A run that has written no record has applied nothing, unless it was of an earlier release. But a reboot may have lost records.
+        // A run that has written no record has applied nothing, unless it was of an earlier release. But a
+        // reboot may have lost records.
         let age = run.start.saturating_sub(self.run.start);
         let is_latest = match self.run.boot == run.boot {
             true => (1..=known_runs).contains(&age),

@@ -12,7 +12,8 @@ use crate::discard::{Place, RequestId, entry_name};
 /// A longer user name is cut.
 const USER_BYTES_MAX: usize = 64;
 
-/// What an entry is doing, apart from its indirect requests. Any other value is the number of an element, from 1.
+/// What an entry is doing, apart from its indirect requests. Any other value is the number of an element,
+/// from 1.
 pub(crate) mod stage {
     /// Expiry and timers, before the first element.
     pub(crate) const HOUSEKEEPING: u32 = 0;
@@ -88,7 +89,8 @@ impl Running {
             RequestKind::Blocked => format!("request {id} (a blocked {command} of user {user})"),
             RequestKind::Internal => format!("an internal request ({command}), which cannot be discarded"),
             RequestKind::Prepared => format!(
-                "a pipeline over several logs ({command} and later commands of user {user}), which cannot be discarded"
+                "a pipeline over several logs ({command} and later commands of user {user}), which cannot be \
+                 discarded"
             ),
         }
     }

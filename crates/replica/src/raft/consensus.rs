@@ -1,7 +1,8 @@
-//! The Raft side of a replica: starts openraft and the cluster bus, and offers proposals, read indexes and membership changes.
+//! The Raft side of a replica: starts openraft and the cluster bus, and offers proposals, read indexes and
+//! membership changes.
 //!
-//! Everything here is `Send`, unlike [`crate::replica::Replica`]. So another thread can run these tasks while the replica executes a
-//! command that takes seconds, and heartbeats and votes are not delayed (R20).
+//! Everything here is `Send`, unlike [`crate::replica::Replica`]. So another thread can run these tasks while
+//! the replica executes a command that takes seconds, and heartbeats and votes are not delayed (R20).
 //!
 //! | module | purpose |
 //! |---|---|
@@ -128,7 +129,8 @@ impl Consensus {
         self.peers.subscriber_counts()
     }
 
-    /// Whether this node votes normally. False while its log may lack entries that it acknowledged before a crash (R6, R8).
+    /// Whether this node votes normally. False while its log may lack entries that it acknowledged before a
+    /// crash (R6, R8).
     #[must_use]
     pub fn trusts_its_log(&self) -> bool {
         self.trust.is_trusted()
@@ -149,14 +151,15 @@ impl Consensus {
         self.trusts_its_log() && self.log.shards().into_iter().all(is_trusted)
     }
 
-    /// The time since the last completed linearizable read was started, or `None` if none has completed in this run. An idle node issues
-    /// such reads itself.
+    /// The time since the last completed linearizable read was started, or `None` if none has completed in
+    /// this run. An idle node issues such reads itself.
     #[must_use]
     pub fn read_age(&self) -> Option<Duration> {
         self.freshness.age()
     }
 
-    /// Since when this node has been asking for a read index in vain. Unlike [`Self::read_age`], this does not depend on the speed of apply.
+    /// Since when this node has been asking for a read index in vain. Unlike [`Self::read_age`], this does
+    /// not depend on the speed of apply.
     #[must_use]
     pub fn unconfirmed_since(&self) -> Option<Instant> {
         self.freshness.unconfirmed_since()
@@ -207,7 +210,8 @@ impl Consensus {
         self.peers.rejections()
     }
 
-    /// Reads the cluster secrets from the data directory again. Returns whether a rotation is in progress. Blocks.
+    /// Reads the cluster secrets from the data directory again. Returns whether a rotation is in progress.
+    /// Blocks.
     ///
     /// # Errors
     /// If a file is unreadable or was changed out of order. The node keeps the secrets that it has.
@@ -231,7 +235,8 @@ impl Consensus {
         });
     }
 
-    /// Records that this shard has recovered. Once all shards are open and have recovered, the shared log is marked as trusted (R49).
+    /// Records that this shard has recovered. Once all shards are open and have recovered, the shared log is
+    /// marked as trusted (R49).
     pub(crate) fn mark_recovered(&self) {
         let mut recovering = self.node_shared.recovering();
         if recovering.remove(self.shard()) {

@@ -1,6 +1,8 @@
-//! A shard's part in [discards](crate::discard): its promise and its barrier, and its answers to the other members.
+//! A shard's part in [discards](crate::discard): its promise and its barrier, and its answers to the other
+//! members.
 //!
-//! Both are in the file `.discard` beside the snapshots, which exists only after an operator has ordered a discard.
+//! Both are in the file `.discard` beside the snapshots, which exists only after an operator has ordered a
+//! discard.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -103,7 +105,8 @@ impl Discards {
         {
             stored.barrier = stored.barrier.max(promise.index);
         }
-        // A later timeline inherits the barrier with the snapshot. After a rewind to before it, its index means another entry.
+        // A later timeline inherits the barrier with the snapshot. After a rewind to before it, its index
+        // means another entry.
         let is_barrier_lost = stored.bus_cluster != identity.bus_cluster() && stored.barrier > covered;
         if is_barrier_lost {
             stored.barrier = 0;
@@ -157,7 +160,8 @@ impl Discards {
         self.store(|stored| stored.promise = promise)
     }
 
-    /// Starts or ends a hold before an entry. A promise must be stored before the replica answers that it holds.
+    /// Starts or ends a hold before an entry. A promise must be stored before the replica answers that it
+    /// holds.
     pub(crate) fn set_hold(&self, hold: Option<(u64, EntryState)>) {
         let mut state = self.state();
         (state.hold, state.warning) = (hold, None);
@@ -189,8 +193,8 @@ impl Discards {
         self.state().wanted_snapshot
     }
 
-    /// Makes the next start copy a snapshot that covers `index` from a member other than the `excluded` bus addresses, and adopts the
-    /// `barrier` of that member. Returns the reason to restart. Blocks.
+    /// Makes the next start copy a snapshot that covers `index` from a member other than the `excluded` bus
+    /// addresses, and adopts the `barrier` of that member. Returns the reason to restart. Blocks.
     fn replace_state(&self, index: u64, barrier: u64, excluded: Vec<String>) -> io::Result<Diverged> {
         // In this order, a crash cannot leave a state that is wrong, but seems to be past the barrier.
         self.snapshots.mark_diverged(&DivergenceMark { index: index.max(barrier), excluded })?;
@@ -235,8 +239,8 @@ impl Discards {
     }
 }
 
-/// The last entry from which a stopped node has discarded requests, if a snapshot covers it. `dir` is the directory of the shard's
-/// snapshots, and `snapshots` are their last indexes. Blocks.
+/// The last entry from which a stopped node has discarded requests, if a snapshot covers it. `dir` is the
+/// directory of the shard's snapshots, and `snapshots` are their last indexes. Blocks.
 pub(crate) fn covered_barrier(
     env: &Env,
     dir: &Path,
@@ -269,7 +273,8 @@ impl RpcServer {
         self.history.discards.answer(index, has_data)
     }
 
-    /// Adopts the barrier of a leader. Fails, and restarts the node, if its state may contain the request that the others have discarded.
+    /// Adopts the barrier of a leader. Fails, and restarts the node, if its state may contain the request
+    /// that the others have discarded.
     pub(super) fn follow_barrier(&self, leader: &HistoryReport) -> io::Result<()> {
         let (discards, barrier) = (&self.history.discards, leader.discard_barrier);
         // A replica that holds asks the other members itself.
@@ -282,7 +287,8 @@ impl RpcServer {
             self.report_if_applied(barrier);
         }
 
-        // A replica that has not been handed the entry stops at the barrier, if it ever gets that part of the log.
+        // A replica that has not been handed the entry stops at the barrier, if it ever gets that part of the
+        // log.
         let has_reached = self.history.committed().max(self.snapshots.newest_index()) >= barrier;
         if !(has_reached && has_data) {
             return discards.store(|stored| stored.barrier = stored.barrier.max(barrier));
@@ -294,7 +300,8 @@ impl RpcServer {
         Err(error)
     }
 
-    /// Reports a loss unless this node knows that it has never applied the entry from which the others have discarded a request.
+    /// Reports a loss unless this node knows that it has never applied the entry from which the others have
+    /// discarded a request.
     fn report_if_applied(&self, barrier: u64) {
         let (discards, shard) = (&self.history.discards, self.shard.number());
         let last = self.log.state(self.shard).last.map_or(0, |(index, _)| index);
@@ -308,8 +315,8 @@ impl RpcServer {
             false => return,
         };
         self.identity.store_loss(&format!(
-            "the other members have discarded a request of {} without this node, which {applied} it. Its client may have got a \
-             reply, and later replies may have depended on it ({RUNBOOK})",
+            "the other members have discarded a request of {} without this node, which {applied} it. Its \
+             client may have got a reply, and later replies may have depended on it ({RUNBOOK})",
             entry_name(shard, barrier)
         ));
     }
@@ -332,8 +339,9 @@ impl Consensus {
         &self.history.discards
     }
 
-    /// Asks all other members that may have data how far they are with an entry. `members_then` were members at that entry. One that was
-    /// removed since, perhaps automatically, may have applied it too, and counts as silent.
+    /// Asks all other members that may have data how far they are with an entry. `members_then` were members
+    /// at that entry. One that was removed since, perhaps automatically, may have applied it too, and counts
+    /// as silent.
     pub(crate) async fn ask_about_entry(
         &self,
         index: u64,
@@ -347,7 +355,8 @@ impl Consensus {
     }
 
     async fn ask_member(&self, id: NodeId, index: u64) -> Option<Answer> {
-        // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
+        // An older binary would close the connection (R86). After the probe, the version is that of the
+        // peer's current process.
         let limit = self.request_timeout(id, REQUEST_TIMEOUT);
         self.call(id, Request::Probe, limit).await.ok()?;
         if self.identity.max_level_of(id) < SINCE_LEVEL {
@@ -359,7 +368,8 @@ impl Consensus {
         }
     }
 
-    /// Makes the next start copy the snapshot of `source`, which has applied the entry and has this barrier. Returns the reason to restart.
+    /// Makes the next start copy the snapshot of `source`, which has applied the entry and has this barrier.
+    /// Returns the reason to restart.
     pub(crate) fn copy_state_from(&self, source: NodeId, index: u64, barrier: u64) -> io::Result<Diverged> {
         let others = self.view().members.into_iter().filter(|(id, _)| *id != source);
         self.discards().replace_state(index, barrier, others.map(|(_, member)| member.bus).collect())

@@ -1,7 +1,8 @@
 //! Detects that a follower's disk has stopped writing its entries.
 //!
-//! openraft acknowledges a heartbeat without waiting for earlier entries, so a slow disk does not cost the leader its lease (R20). A disk
-//! that hangs must cost it. Otherwise a leader that can commit nothing would keep its quorum, and prevent the election of one that can.
+//! openraft acknowledges a heartbeat without waiting for earlier entries, so a slow disk does not cost the
+//! leader its lease (R20). A disk that hangs must cost it. Otherwise a leader that can commit nothing would
+//! keep its quorum, and prevent the election of one that can.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +21,8 @@ const WRITE_TIME_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct DiskStall {
     started: AtomicU64,
     completed: AtomicU64,
-    /// The number of completed appends at the last check that found another one in progress, and since when it has had that value.
+    /// The number of completed appends at the last check that found another one in progress, and since when
+    /// it has had that value.
     waiting: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -33,7 +35,8 @@ impl DiskStall {
         self.completed.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether an append has been in progress for longer than a slow disk needs for `unsynced_bytes`. Call it at every heartbeat.
+    /// Whether an append has been in progress for longer than a slow disk needs for `unsynced_bytes`. Call it
+    /// at every heartbeat.
     pub(super) fn is_stalled(&self, unsynced_bytes: impl FnOnce() -> u64) -> bool {
         let completed = self.completed.load(Ordering::Relaxed);
         if self.started.load(Ordering::Relaxed) <= completed || is_injected(Bug::StalledDiskKeepsQuorum) {

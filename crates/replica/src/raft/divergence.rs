@@ -1,5 +1,5 @@
-//! Compares this replica's running digest with those of the voters. A replica that differs from a majority stops, and its next start
-//! replaces its snapshots (R146).
+//! Compares this replica's running digest with those of the voters. A replica that differs from a majority
+//! stops, and its next start replaces its snapshots (R146).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -64,7 +64,8 @@ impl std::error::Error for Diverged {}
 pub(crate) struct DigestHistory {
     /// The running digests after the most recent entries, by index.
     running: Mutex<VecDeque<(u64, u64)>>,
-    /// The running digests of the most recent snapshots, newest first. Backups need them where the log is purged.
+    /// The running digests of the most recent snapshots, newest first. Backups need them where the log is
+    /// purged.
     snapshots: Mutex<VecDeque<(u64, u64)>>,
     /// The most recent comparisons of contents, newest first.
     contents: Mutex<VecDeque<(LogPoint, ContentState)>>,
@@ -155,7 +156,8 @@ impl Consensus {
 
     /// `None` for a node that is silent, or runs an older binary.
     pub(crate) async fn ask_for_contents(&self, id: NodeId, point: LogPoint) -> Option<ContentsAnswer> {
-        // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
+        // An older binary would close the connection (R86). After the probe, the version is that of the
+        // peer's current process.
         let limit = self.request_timeout(id, REQUEST_TIMEOUT);
         self.call(id, Request::Probe, limit).await.ok()?;
         if self.identity().max_level_of(id) < COMPARES_SINCE_LEVEL {
@@ -169,7 +171,8 @@ impl Consensus {
         }
     }
 
-    /// Whether these voters are still a majority without the unconfirmed copies among them (R205). If not, reports the divergence.
+    /// Whether these voters are still a majority without the unconfirmed copies among them (R205). If not,
+    /// reports the divergence.
     async fn are_independent(&self, sources: &[NodeId], voters: usize, point: LogPoint) -> bool {
         let mut count = 0;
         for id in sources {
@@ -185,13 +188,15 @@ impl Consensus {
             tracing::error!(
                 shard,
                 index = point.index,
-                "the digests of the replicas differ, and this one is not replaced: the majority includes a recent copy"
+                "the digests of the replicas differ, and this one is not replaced: the majority includes a \
+                 recent copy"
             );
         }
         count * 2 > voters
     }
 
-    /// Stops the node, so that its next start copies the shard from one of `sources`. Returns false if that cannot be recorded.
+    /// Stops the node, so that its next start copies the shard from one of `sources`. Returns false if that
+    /// cannot be recorded.
     pub(crate) fn stop_as_diverged(&self, index: u64, sources: &[NodeId]) -> bool {
         let diverged = Diverged { shard: self.shard().number(), index, is_by_discard: false };
         let members = self.view().members;

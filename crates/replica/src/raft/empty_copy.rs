@@ -1,7 +1,8 @@
 //! Gives a node a copy without keys of a shard whose copies are all lost (R200).
 //!
-//! The copy arrives as a snapshot, as if a lost leader had sent it. Its voters are lost nodes, so it cannot elect a leader. It is then the
-//! most recent surviving copy, from which a [forced membership](super::forced_membership) continues, also after a crash.
+//! The copy arrives as a snapshot, as if a lost leader had sent it. Its voters are lost nodes, so it cannot
+//! elect a leader. It is then the most recent surviving copy, from which a [forced
+//! membership](super::forced_membership) continues, also after a crash.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +15,8 @@ use crate::snapshot::{Snapshot, file_of};
 use crate::types::{Member, Membership, NodeId, SnapshotMeta, StoredMembership, Vote, log_id};
 
 impl Consensus {
-    /// Installs `state` on this node, after every entry that the `survivors` have heard of. The replica loads it asynchronously.
+    /// Installs `state` on this node, after every entry that the `survivors` have heard of. The replica loads
+    /// it asynchronously.
     pub async fn install_empty_copy(
         &self,
         mut state: Keyspace,

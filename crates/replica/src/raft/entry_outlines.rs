@@ -1,10 +1,11 @@
 //! What openraft gets in place of the entries that it passes to the state machine.
 //!
-//! openraft reads all committed entries into memory before it applies the first. After a restart, that would be the whole log. So it gets
-//! *outlines*, which are entries without their batches, and the [state machine](super::state_machine) reads the log itself, in chunks.
+//! openraft reads all committed entries into memory before it applies the first. After a restart, that would
+//! be the whole log. So it gets *outlines*, which are entries without their batches, and the [state
+//! machine](super::state_machine) reads the log itself, in chunks.
 //!
-//! openraft needs an outline only to complete the proposal of that entry, and to mark the end of a range. No proposal is from an earlier
-//! run, so the entries of earlier runs need none.
+//! openraft needs an outline only to complete the proposal of that entry, and to mark the end of a range. No
+//! proposal is from an earlier run, so the entries of earlier runs need none.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -38,7 +39,8 @@ impl EntryOutlines {
         }
     }
 
-    /// The outlines for a range of committed entries, in order. They always include the last entry of the range.
+    /// The outlines for a range of committed entries, in order. They always include the last entry of the
+    /// range.
     pub(super) fn of_range(
         &self,
         range: Range<u64>,

@@ -1,7 +1,8 @@
 //! Reports the leader's own log writes to openraft together with the next response of a voter.
 //!
-//! With several voters, the leader's write commits nothing before one of them has responded. A separate report would wake the main thread
-//! and cost a turn of openraft's loop. To openraft, a late report is a slow disk, so only liveness depends on this module.
+//! With several voters, the leader's write commits nothing before one of them has responded. A separate
+//! report would wake the main thread and cost a turn of openraft's loop. To openraft, a late report is a slow
+//! disk, so only liveness depends on this module.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard};
@@ -17,7 +18,8 @@ pub(crate) struct FlushReports(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    /// The latest term of this node. The other fields describe only that term, so a former leader holds nothing back.
+    /// The latest term of this node. The other fields describe only that term, so a former leader holds
+    /// nothing back.
     term: u64,
     /// The number of requests to voters that have not ended.
     requests: usize,
@@ -51,10 +53,11 @@ impl FlushReports {
         }
     }
 
-    /// Registers a request of the leader of `term`, after which the member has the entries up to `last_index`.
+    /// Registers a request of the leader of `term`, after which the member has the entries up to
+    /// `last_index`.
     ///
-    /// Only a request to a voter holds a report back. Any request releases it: during a membership change, the caller may take a member
-    /// whose response completes a quorum for a learner.
+    /// Only a request to a voter holds a report back. Any request releases it: during a membership change,
+    /// the caller may take a member whose response completes a quorum for a learner.
     pub(super) fn begin_request(
         &self,
         term: u64,

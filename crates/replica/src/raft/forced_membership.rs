@@ -1,7 +1,7 @@
 //! Forces new voters on a running shard that has lost its majority (R145).
 //!
-//! The most recent surviving copy gets a membership entry in the term of the new timeline, as if a leader had sent it. That copy then
-//! wins an ordinary election, and the other survivors follow it.
+//! The most recent surviving copy gets a membership entry in the term of the new timeline, as if a leader had
+//! sent it. That copy then wins an ordinary election, and the other survivors follow it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,12 +39,14 @@ pub struct SurvivingCopy {
     /// Whether it is loading a snapshot, which may change `has_data`.
     pub is_loading: bool,
     pub(super) term: u64,
-    /// The term and the index of the last entry that a witness has purged. `None` for other nodes, and for older releases.
+    /// The term and the index of the last entry that a witness has purged. `None` for other nodes, and for
+    /// older releases.
     purged: Option<(u64, u64)>,
 }
 
 impl SurvivingCopy {
-    /// Whether this node can certainly bring `other` up to its own last entry. A witness has no snapshot to send, only its log.
+    /// Whether this node can certainly bring `other` up to its own last entry. A witness has no snapshot to
+    /// send, only its log.
     #[must_use]
     pub fn can_update(&self, other: &Self) -> bool {
         let (purged_term, purged_index) = self.purged.unwrap_or(self.last);
@@ -99,7 +101,8 @@ impl Consensus {
         }
     }
 
-    /// Makes `voters` the shard's voters, and removes the `lost` members. The log of `best`, which must be among the voters, continues.
+    /// Makes `voters` the shard's voters, and removes the `lost` members. The log of `best`, which must be
+    /// among the voters, continues.
     pub async fn force_voters(
         &self,
         best: &SurvivingCopy,

@@ -14,14 +14,16 @@ use crate::types::NodeId;
 
 /// Sends batches to one leader, in order, over a single connection.
 ///
-/// The leader sends no acknowledgements, because the gateway node sees its batches in the log. It only reports rejections.
+/// The leader sends no acknowledgements, because the gateway node sees its batches in the log. It only
+/// reports rejections.
 pub(crate) struct Forwarder {
     tx: mpsc::UnboundedSender<Bytes>,
     task: AbortHandle,
 }
 
 impl Forwarder {
-    /// Starts the forwarder. `on_event` is called when the connection opens or breaks, and for each batch that the leader rejects.
+    /// Starts the forwarder. `on_event` is called when the connection opens or breaks, and for each batch
+    /// that the leader rejects.
     pub(crate) fn start(
         peers: Peers,
         target: NodeId,
@@ -32,7 +34,8 @@ impl Forwarder {
         Self { tx, task }
     }
 
-    /// Queues a batch. Call it only while the connection is open. The caller limits the number of batches in flight.
+    /// Queues a batch. Call it only while the connection is open. The caller limits the number of batches in
+    /// flight.
     pub(crate) fn send(&self, batch: Bytes) {
         let _ = self.tx.send(batch);
     }

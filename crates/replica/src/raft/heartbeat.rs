@@ -1,8 +1,8 @@
 //! Heartbeat coalescing, so that an idle node costs little, also with many shards.
 //!
-//! openraft would send heartbeats at a different moment in each Raft group. Here all leaders on a node are triggered to send them at the
-//! same moment, so that they share one write to each peer. No message is delayed, and each group creates and answers its own heartbeats, so
-//! leader leases are unaffected (R3).
+//! openraft would send heartbeats at a different moment in each Raft group. Here all leaders on a node are
+//! triggered to send them at the same moment, so that they share one write to each peer. No message is
+//! delayed, and each group creates and answers its own heartbeats, so leader leases are unaffected (R3).
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use super::leader_lease::{Leadership, QuorumCheck};
 
 /// The minimum number of heartbeats per leader lease in an idle shard.
 const IDLE_BEATS_PER_LEASE: u32 = 3;
-/// Long timeouts do not lengthen the interval beyond this, because heartbeats also show that the holder of a lock is alive.
+/// Long timeouts do not lengthen the interval beyond this, because heartbeats also show that the holder of a
+/// lock is alive.
 const IDLE_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 impl Leadership {

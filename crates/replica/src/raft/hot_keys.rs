@@ -11,7 +11,8 @@ use crate::types::NodeId;
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Consensus {
-    /// The samples of another member. Empty if it does not respond or is too old to support the request (R86).
+    /// The samples of another member. Empty if it does not respond or is too old to support the request
+    /// (R86).
     pub async fn hot_key_samples_of(&self, id: NodeId) -> Vec<HotKeySample> {
         if self.identity.max_level_of(id) == level::OLDEST {
             return Vec::new();

@@ -1,7 +1,8 @@
 //! The leader lease, and the other time-based parts of leadership (R3).
 //!
-//! The leader serves a read index without a round trip while its lease is valid. This module also adapts openraft's timeouts to the
-//! network, and mutes a leader that has lost its quorum so that another node can be elected.
+//! The leader serves a read index without a round trip while its lease is valid. This module also adapts
+//! openraft's timeouts to the network, and mutes a leader that has lost its quorum so that another node can
+//! be elected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,7 +27,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a leader keeps trying without a quorum before it goes silent. Longer on a slow network.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What this node has told the others. It is recorded before the message leaves, whereas openraft's metrics follow later.
+/// What this node has told the others. It is recorded before the message leaves, whereas openraft's metrics
+/// follow later.
 #[derive(Default)]
 pub(crate) struct Announced {
     /// The highest commit index. No other node has applied more of this node's term.
@@ -61,7 +63,8 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
-    /// The length of the lease on openraft's clock, and the value of [`Self::lease_changes`] for which it is valid.
+    /// The length of the lease on openraft's clock, and the value of [`Self::lease_changes`] for which it is
+    /// valid.
     fn lease(&self) -> (Duration, u64) {
         let promise_changes = self.peers.promises.changes();
         let (length, clock_changes) = self.raft_clock.lease(self.real_lease());
@@ -87,8 +90,9 @@ impl Leadership {
         self.peers.promises.changes() + self.raft_clock.changes()
     }
 
-    /// Whether the lease proves that no node has a later state than the one after this entry. An entry of the leader's own term follows all
-    /// that earlier leaders have committed. Unlike [`Self::read_index`], this involves no other task.
+    /// Whether the lease proves that no node has a later state than the one after this entry. An entry of the
+    /// leader's own term follows all that earlier leaders have committed. Unlike [`Self::read_index`], this
+    /// involves no other task.
     pub(crate) fn is_current(&self, term: u64, index: u64) -> bool {
         let ((age, changes), metrics) = (self.lease(), self.raft.metrics());
         let metrics = metrics.borrow_watched();
@@ -106,8 +110,9 @@ impl Leadership {
             && self.region_lease.is_valid()
     }
 
-    /// Returns the read index: the entry that a linearizable read must wait for. While the leader lease is valid no message is needed;
-    /// otherwise a majority must confirm the leadership. Fails if no majority responds or another node leads.
+    /// Returns the read index: the entry that a linearizable read must wait for. While the leader lease is
+    /// valid no message is needed; otherwise a majority must confirm the leadership. Fails if no majority
+    /// responds or another node leads.
     pub(crate) async fn read_index(&self) -> Result<u64, String> {
         loop {
             if !self.region_lease.is_valid() {
@@ -140,7 +145,8 @@ impl Leadership {
         let is_silent = silence.should_be_silent(heard, QUORUM_LOSS_TIMEOUT.max(max_wait), max_wait);
         if is_silent && !self.is_silent.load(Ordering::Relaxed) {
             tracing::warn!(
-                "this node is the leader, but no majority responds: pausing heartbeats so that another node can be elected"
+                "this node is the leader, but no majority responds: pausing heartbeats so that another node \
+                 can be elected"
             );
         }
         self.is_silent.store(is_silent && !is_injected(Bug::HeartbeatsWithoutQuorum), Ordering::Relaxed);
@@ -178,8 +184,9 @@ impl Leadership {
 
 /// Mutes a leader without a quorum.
 ///
-/// A leader that reaches only a minority stops those followers from electing a node that does reach a majority. So after a long time
-/// without a quorum, it stays silent for the length of an election and then tries again.
+/// A leader that reaches only a minority stops those followers from electing a node that does reach a
+/// majority. So after a long time without a quorum, it stays silent for the length of an election and then
+/// tries again.
 #[derive(Default)]
 pub(crate) struct QuorumCheck {
     /// The term that this node leads in, and when it last had a quorum or resumed sending.
@@ -188,7 +195,8 @@ pub(crate) struct QuorumCheck {
 }
 
 impl QuorumCheck {
-    /// Returns whether to be silent now. On a leader, `leads` holds the term and the time of the last response from a majority.
+    /// Returns whether to be silent now. On a leader, `leads` holds the term and the time of the last
+    /// response from a majority.
     fn should_be_silent(
         &mut self,
         leads: Option<(u64, Option<Instant>)>,

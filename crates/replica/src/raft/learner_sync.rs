@@ -1,7 +1,7 @@
 //! Under `everysec`, a leader fsyncs an entry before it sends that entry to a learner (R8).
 //!
-//! After a power loss of the voters, the longest of their logs wins. A standby or a reader must have applied nothing beyond that log.
-//! The fsync runs in the background, so no commit waits for it.
+//! After a power loss of the voters, the longest of their logs wins. A standby or a reader must have applied
+//! nothing beyond that log. The fsync runs in the background, so no commit waits for it.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -40,7 +40,8 @@ impl LearnerSync {
         Ok(())
     }
 
-    /// A voter that is being demoted counts as a learner, because the entry that demotes it may already be in the log.
+    /// A voter that is being demoted counts as a learner, because the entry that demotes it may already be in
+    /// the log.
     pub(super) fn is_voter(&self) -> bool {
         let stored = self.membership.lock().expect("not poisoned");
         stored.membership().voter_sets().last().is_some_and(|voters| voters.contains(&self.target))

@@ -28,7 +28,8 @@ use crate::types::{Entry, LogId, TypeConfig, Vote, log_id, term_of};
 /// The size limit of the entries in one replication request. A larger entry is sent alone.
 const APPEND_BYTES_MAX: usize = 1 << 20;
 
-/// Apply gets entries in chunks of this size, so that it starts before a long replay has been read. A larger entry is a chunk of its own.
+/// Apply gets entries in chunks of this size, so that it starts before a long replay has been read. A larger
+/// entry is a chunk of its own.
 const APPLY_CHUNK_BYTES: usize = 1 << 20;
 
 /// The pause after a damaged entry, while the scrubber removes it.
@@ -73,8 +74,8 @@ impl LogStorage {
             .collect()
     }
 
-    /// Reads the first chunk of a range of committed entries, which is never empty. Apply reads each entry once, so the chunk may leave the
-    /// cache afterwards.
+    /// Reads the first chunk of a range of committed entries, which is never empty. Apply reads each entry
+    /// once, so the chunk may leave the cache afterwards.
     pub(super) async fn read_for_apply(&self, range: Range<u64>) -> io::Result<Vec<quorate_log::Entry>> {
         let records = read_records(&self.log, self.shard, range.clone(), APPLY_CHUNK_BYTES).await?;
         if records.first().is_none_or(|first| first.index != range.start) {
@@ -86,9 +87,10 @@ impl LogStorage {
 
     /// Appends entries and fsyncs them before they are acknowledged, regardless of `appendfsync`.
     ///
-    /// Membership entries must survive a crash, because all voters are polled when too many have lost their log tails (see
-    /// [`super::recovering_voter`]). So must the first entry of a term, by which a leader that is not polled can commit earlier entries.
-    /// And so must the entries of cross-shard transactions, or one shard would remember what another has lost (R35).
+    /// Membership entries must survive a crash, because all voters are polled when too many have lost their
+    /// log tails (see [`super::recovering_voter`]). So must the first entry of a term, by which a leader that
+    /// is not polled can commit earlier entries. And so must the entries of cross-shard transactions, or one
+    /// shard would remember what another has lost (R35).
     pub(crate) fn append_synced(
         &self,
         records: Vec<(quorate_log::Entry, Option<u32>)>,
@@ -112,7 +114,8 @@ impl LogStorage {
     }
 }
 
-/// Like [`Log::read`], but another thread reads the entries that are not cached, so that heartbeats do not wait for the disk (R20).
+/// Like [`Log::read`], but another thread reads the entries that are not cached, so that heartbeats do not
+/// wait for the disk (R20).
 pub(crate) async fn read_records(
     log: &Log,
     shard: ShardId,
@@ -143,7 +146,8 @@ fn needs_fsync(record: &quorate_log::Entry) -> bool {
         return batch::is_synced(&record.payload);
     }
 
-    // The fsync of a term's first entry would hide the second bug, because it covers the truncation before that entry.
+    // The fsync of a term's first entry would hide the second bug, because it covers the truncation before
+    // that entry.
     if is_injected(Bug::FirstEntryOfTermNotSynced) || is_injected(Bug::SnapshotBeforeLog) {
         return record.kind == EntryKind::Membership as u8;
     }
@@ -174,7 +178,8 @@ impl RaftLogReader<TypeConfig> for LogStorage {
         self.read(from, to, usize::MAX).await
     }
 
-    /// Only apply reads this stream. It gets [outlines](super::entry_outlines), and the state machine reads the entries.
+    /// Only apply reads this stream. It gets [outlines](super::entry_outlines), and the state machine reads
+    /// the entries.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + Send
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,
@@ -194,8 +199,8 @@ impl RaftLogReader<TypeConfig> for LogStorage {
         Ok(vote)
     }
 
-    /// Reads entries for replication. An error would stop the node. So if the entries are purged or damaged, this returns none, and openraft
-    /// retries.
+    /// Reads entries for replication. An error would stop the node. So if the entries are purged or damaged,
+    /// this returns none, and openraft retries.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = match self.read(start, end, APPEND_BYTES_MAX).await {
             Err(_) if self.log.state(self.shard).purged.is_some_and(|(index, _)| start <= index) => {
@@ -209,7 +214,8 @@ impl RaftLogReader<TypeConfig> for LogStorage {
             }
             entries => entries?,
         };
-        // After a power failure the longest log must win, and a learner cannot win. So a single voter sends only durable entries.
+        // After a power failure the longest log must win, and a learner cannot win. So a single voter sends
+        // only durable entries.
         if self.is_only_voter.load(Ordering::Relaxed) && !is_injected(Bug::LearnerAheadOfOnlyVoter) {
             durable(|done| self.log.sync(done)).await?;
         }
@@ -273,14 +279,16 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         Ok(())
     }
 
-    /// Readers see the truncation at once. Later appends become durable no sooner than the truncation, and fail if it failed.
+    /// Readers see the truncation at once. Later appends become durable no sooner than the truncation, and
+    /// fail if it failed.
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let from = last.map_or(0, |id| id.index + 1);
         self.log.truncate(self.shard, from, Box::new(log_failure));
         Ok(())
     }
 
-    /// Log compaction: drops the entries that a snapshot covers. A snapshot beyond the end of the log replaces the whole log.
+    /// Log compaction: drops the entries that a snapshot covers. A snapshot beyond the end of the log
+    /// replaces the whole log.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let point = (upto.index, term_of(&upto));
         if let Some(history) = &self.history {

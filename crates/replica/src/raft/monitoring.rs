@@ -11,7 +11,8 @@ const SINCE_LEVEL: u16 = 7;
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Consensus {
-    /// The answer of another member. `None` if it does not respond, has no answer, or is too old to support the request.
+    /// The answer of another member. `None` if it does not respond, has no answer, or is too old to support
+    /// the request.
     pub async fn query_monitor(&self, id: NodeId, query: String) -> Option<String> {
         if self.identity.max_level_of(id) < SINCE_LEVEL {
             return None;

@@ -1,4 +1,5 @@
-//! Implements openraft's network on the cluster bus: pipelined replication, heartbeats, votes and snapshot transfers.
+//! Implements openraft's network on the cluster bus: pipelined replication, heartbeats, votes and snapshot
+//! transfers.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -43,11 +44,11 @@ use crate::types::{LogId, Member, NodeId, Role, SnapshotMeta, StoredMembership, 
 
 /// The maximum number of append requests in flight on one connection.
 const PIPELINE_MAX: usize = 64;
-/// How long a request that only advances the commit index is delayed. A request with entries that follows in time carries the index for
-/// free.
+/// How long a request that only advances the commit index is delayed. A request with entries that follows in
+/// time carries the index for free.
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
-/// The commit of a request of this size is not delayed. The follower then applies it at the same time as the leader, and not while it
-/// should acknowledge the next one.
+/// The commit of a request of this size is not delayed. The follower then applies it at the same time as the
+/// leader, and not while it should acknowledge the next one.
 const PROMPT_COMMIT_BYTES: usize = 16 << 10;
 /// The delay before reconnecting to an unreachable follower.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
@@ -57,7 +58,8 @@ const OTHER_SHARDS_BACKOFF_MAX: Duration = Duration::from_millis(200);
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The extra timeout per byte sent. It allows for a slow disk or network of 20 MB/s.
 pub(super) const NS_PER_BYTE: u64 = 50;
-/// From this round-trip time on, a member is remote, like one in another region. A new connection would take a noticeable time.
+/// From this round-trip time on, a member is remote, like one in another region. A new connection would take
+/// a noticeable time.
 const REMOTE_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 /// Timeout of a small request. It is raised to several round trips if that is longer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -144,7 +146,8 @@ pub(crate) struct PeerClient {
     purpose: Purpose,
     /// The earliest time to reconnect after a failure. Without it, openraft would retry with every new entry.
     dial_from: Option<Instant>,
-    /// For a remote member: a connection for the next stream. openraft starts a stream for each step of its search.
+    /// For a remote member: a connection for the next stream. openraft starts a stream for each step of its
+    /// search.
     idle: Option<Arc<Mutex<Option<Connection>>>>,
 }
 
@@ -189,11 +192,13 @@ impl PeerClient {
         self.history.dial_as_leader(&self.peers, self.target, Class::Log).await
     }
 
-    /// Fails if this node is no longer a voter, and the other node does not need it as a leader. `last` is the end of this node's log.
+    /// Fails if this node is no longer a voter, and the other node does not need it as a leader. `last` is
+    /// the end of this node's log.
     ///
-    /// A former voter campaigns until it knows that its demotion is committed, which a restart makes it forget. It must be able to win if
-    /// its log is the longest: the voters may need its vote, or have its log as their [floor](super::recovering_voter). Otherwise it would
-    /// only delay the election of a leader that accepts writes.
+    /// A former voter campaigns until it knows that its demotion is committed, which a restart makes it
+    /// forget. It must be able to win if its log is the longest: the voters may need its vote, or have its
+    /// log as their [floor](super::recovering_voter). Otherwise it would only delay the election of a leader
+    /// that accepts writes.
     async fn check_candidacy(&self, last: Option<LogId>) -> Rpc<()> {
         if self.is_voter.load(Ordering::Relaxed) || is_injected(Bug::FormerVoterIsElected) {
             return Ok(());
@@ -241,9 +246,9 @@ impl PeerClient {
         }
     }
 
-    /// Repeats a heartbeat until the follower responds once. openraft waits for a response before it sends the next heartbeat, so a distant
-    /// follower would hear from its leader too rarely. Any response proves that the follower heard from the leader after openraft's
-    /// request.
+    /// Repeats a heartbeat until the follower responds once. openraft waits for a response before it sends
+    /// the next heartbeat, so a distant follower would hear from its leader too rarely. Any response proves
+    /// that the follower heard from the leader after openraft's request.
     async fn heartbeat(&self, request: AppendEntriesRequest<TypeConfig>, option: &RPCOption) -> Appended {
         let mut sent = FuturesUnordered::new();
         loop {
@@ -427,14 +432,16 @@ struct InFlight<'a> {
     vote: Vote,
     /// The timeout of the response.
     timeout: Duration,
-    /// It only repeats the previous message with a new commit index. Its success tells openraft nothing, so openraft does not get it.
+    /// It only repeats the previous message with a new commit index. Its success tells openraft nothing, so
+    /// openraft does not get it.
     is_repetition: bool,
     /// Its end releases the report of the leader's own write.
     request: Option<SentRequest<'a>>,
 }
 
-/// Pipelines requests and yields their responses in order. `note` receives the term and the acknowledged index before openraft does; if it
-/// fails, the stream ends. Returns the connection if the follower has accepted every request.
+/// Pipelines requests and yields their responses in order. `note` receives the term and the acknowledged
+/// index before openraft does; if it fails, the stream ends. Returns the connection if the follower has
+/// accepted every request.
 async fn pump<S>(
     connection: Connection,
     input: S,
@@ -449,7 +456,8 @@ where
 {
     let Connection { reader, mut writer, run, max_level, last_index } = connection;
     let mut reader = LazyPoll::new(reader);
-    // Commit-only requests are merged into the next message. openraft applies the response to that message to them too.
+    // Commit-only requests are merged into the next message. openraft applies the response to that message to
+    // them too.
     let mut outstanding: VecDeque<InFlight<'_>> = VecDeque::new();
     let mut held: Option<AppendEntriesRequest<TypeConfig>> = None;
     // The last large entry that was sent, until the follower has been told that it is committed.
@@ -490,7 +498,8 @@ where
                 let Some(request) = request else { open = false; continue };
                 held = None;
                 let commits_large = large.is_some() && large <= request.leader_commit;
-                // Delay a commit-only request if the follower is not waiting for it, or if a response is due that may bring more to send.
+                // Delay a commit-only request if the follower is not waiting for it, or if a response is due
+                // that may bring more to send.
                 if request.entries.is_empty() && !(commits_large || eager() && outstanding.is_empty()) {
                     held = Some(request);
                     commit_due.as_mut().reset(Instant::now() + COMMIT_DELAY);
@@ -575,7 +584,8 @@ pub(crate) async fn send_snapshot(
         SnapshotContents::File(file) => Some(store.pin(file)),
         SnapshotContents::MetadataOnly => None,
     };
-    // A peer that loses power leaves the connection open, and the snapshot timeout is long. So abort when the peer restarts.
+    // A peer that loses power leaves the connection open, and the snapshot timeout is long. So abort when the
+    // peer restarts.
     let restarted = peers.identity().superseded(to, c.run);
     tokio::select! {
         sent = transfer_snapshot(peers, store, to, c, vote, meta, contents) => sent,

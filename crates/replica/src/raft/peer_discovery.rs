@@ -1,9 +1,10 @@
 //! Peer discovery: lets members find each other after all their addresses have changed.
 //!
-//! A member that restarts at a new address reports it to the leader, which updates the membership. That fails if all members move at once.
-//! So a node without a leader probes the addresses that its operator gave it, and the addresses that those nodes report. It recognizes
-//! members by their incarnation. One correct address per node is enough, as long as the nodes form a connected graph. Nodes that have a
-//! leader, and the leader itself, probe any node that calls from an unknown address, because that node could not learn of the leader
+//! A member that restarts at a new address reports it to the leader, which updates the membership. That fails
+//! if all members move at once. So a node without a leader probes the addresses that its operator gave it,
+//! and the addresses that those nodes report. It recognizes members by their incarnation. One correct address
+//! per node is enough, as long as the nodes form a connected graph. Nodes that have a leader, and the leader
+//! itself, probe any node that calls from an unknown address, because that node could not learn of the leader
 //! otherwise.
 
 use std::collections::BTreeMap;
@@ -21,8 +22,8 @@ const LEADERLESS_AFTER: Duration = Duration::from_secs(1);
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
 impl Consensus {
-    /// Searches for the other members whenever no leader responds or a member calls from an unknown address. Runs until the node stops.
-    /// `own` is this node's bus address.
+    /// Searches for the other members whenever no leader responds or a member calls from an unknown address.
+    /// Runs until the node stops. `own` is this node's bus address.
     pub async fn discover_peers(self, own: String, hints: Vec<String>) {
         let (mut since, mut said) = (Instant::now(), false);
         loop {
@@ -43,8 +44,8 @@ impl Consensus {
             if missing && hints.is_empty() && !said && since.elapsed() > WARN_AFTER {
                 said = true;
                 tracing::warn!(
-                    "no leader answers, and other members are not where they were. If their addresses have changed, start this \
-                     node again with --join and the new address of one of them"
+                    "no leader answers, and other members are not where they were. If their addresses have \
+                     changed, start this node again with --join and the new address of one of them"
                 );
             }
         }
@@ -68,7 +69,8 @@ impl Consensus {
         let mut missing = false;
         for (id, member) in self.view().members.iter().filter(|(id, _)| **id != me) {
             match found.get(&member.incarnation) {
-                // Prefer the address in the membership. A node that also responds at another address is a copy.
+                // Prefer the address in the membership. A node that also responds at another address is a
+                // copy.
                 Some(at) => self
                     .peers
                     .set_discovered_addr(*id, at.iter().find(|at| **at == member.bus).unwrap_or(&at[0])),

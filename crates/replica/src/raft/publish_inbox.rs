@@ -25,8 +25,8 @@ pub(crate) struct Inbox {
     subscriber_counts: ClusterSubscribers,
     /// The number of connections so far.
     connections: Arc<AtomicU64>,
-    /// The newest connection on which each node has published. Messages left in an older connection are dropped, because they would arrive
-    /// out of order.
+    /// The newest connection on which each node has published. Messages left in an older connection are
+    /// dropped, because they would arrive out of order.
     newest: Arc<Mutex<BTreeMap<NodeId, u64>>>,
 }
 
@@ -41,8 +41,8 @@ impl Inbox {
         }
     }
 
-    /// Receives until the connection closes or a newer one from the same node supersedes it. `check` runs before each message and may
-    /// reject the sender.
+    /// Receives until the connection closes or a newer one from the same node supersedes it. `check` runs
+    /// before each message and may reject the sender.
     pub(crate) async fn receive<R: AsyncRead + Unpin + Send>(
         &self,
         from: NodeId,

@@ -1,4 +1,5 @@
-//! Tracks the last successful linearizable read, which decides whether the node is ready for clients, and whether there is an outage.
+//! Tracks the last successful linearizable read, which decides whether the node is ready for clients, and
+//! whether there is an outage.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,13 +10,13 @@ use quorate_env::Instant;
 const OUTAGE_MIN: Duration = Duration::from_secs(1);
 /// After an outage, workers get as long as it has lasted to renew their claims, up to this limit.
 const GRACE_MAX: Duration = Duration::from_secs(10);
-/// The grace period once consecutive ones have given workers [`GRACE_PERIODS_MAX`] times as long. Otherwise no claim would ever expire on a
-/// node that stalls regularly.
+/// The grace period once consecutive ones have given workers [`GRACE_PERIODS_MAX`] times as long. Otherwise
+/// no claim would ever expire on a node that stalls regularly.
 const GRACE_MIN: Duration = Duration::from_millis(500);
 const GRACE_PERIODS_MAX: u32 = 3;
 
-/// When the read index of the last completed read was requested. The completion time would prove less, because the leader may have been
-/// gone by then.
+/// When the read index of the last completed read was requested. The completion time would prove less,
+/// because the leader may have been gone by then.
 #[derive(Debug, Default)]
 pub(crate) struct ReadFreshness {
     asked: AtomicU64,
@@ -76,7 +77,8 @@ impl ReadFreshness {
         gap > OUTAGE_MIN + Duration::from_nanos(self.usual_gap.load(Ordering::Relaxed))
     }
 
-    /// Whether reads have stalled, or have only just resumed. That covers a lost quorum and a stall of this node.
+    /// Whether reads have stalled, or have only just resumed. That covers a lost quorum and a stall of this
+    /// node.
     pub(crate) fn is_in_outage(&self) -> bool {
         self.age().is_some_and(|age| self.is_outage(age))
             || Instant::now().as_nanos() < self.grace_end.load(Ordering::Relaxed)

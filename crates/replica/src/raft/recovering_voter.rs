@@ -1,83 +1,98 @@
 //! Recovering voters: how a voter that may have lost the tail of its log votes safely (R6, R8).
 //!
-//! An operating system crash can lose the tail of a log: under `everysec` the last second of writes, otherwise whatever a faulty disk
-//! dropped. Such a voter is *recovering*. It may have acknowledged entries that it no longer has, so its vote could elect a node that lacks
-//! them too. It neither votes nor campaigns until a leader has brought it up to date; then it is *trusted* again. If a majority is
-//! recovering, no leader can be elected that way, and the longest log among *all* voters must win.
+//! An operating system crash can lose the tail of a log: under `everysec` the last second of writes,
+//! otherwise whatever a faulty disk dropped. Such a voter is *recovering*. It may have acknowledged entries
+//! that it no longer has, so its vote could elect a node that lacks them too. It neither votes nor campaigns
+//! until a leader has brought it up to date; then it is *trusted* again. If a majority is recovering, no
+//! leader can be elected that way, and the longest log among *all* voters must win.
 //!
 //! # The rule
 //!
-//! While there is no leader, a recovering voter polls every voter for its log status ([`LogStatus`]). It needs two rounds in which *all*
-//! voters respond, none restarts between the rounds, none leads, and the trusted voters are not a majority. It then takes the greatest last
-//! entry (by term, then index) of the second round as its [`VoteFloor`]. From then on it votes, pre-votes and campaigns, but only for logs that
-//! reach the floor. All rules of Raft still apply. It becomes trusted when it has caught up with a leader, or when it leads and has
-//! committed an entry of its own term.
+//! While there is no leader, a recovering voter polls every voter for its log status ([`LogStatus`]). It
+//! needs two rounds in which *all* voters respond, none restarts between the rounds, none leads, and the
+//! trusted voters are not a majority. It then takes the greatest last entry (by term, then index) of the
+//! second round as its [`VoteFloor`]. From then on it votes, pre-votes and campaigns, but only for logs that
+//! reach the floor. All rules of Raft still apply. It becomes trusted when it has caught up with a leader, or
+//! when it leads and has committed an entry of its own term.
 //!
 //! # Why no surviving write is lost
 //!
-//! Let *e* be an entry that a leader L committed in some term, and let *e* survive on some voter V. Let X be elected in a later term. Raft
-//! argues that a majority acknowledged *e* and a majority elected X, so some Z did both, and Z votes only for logs at least as up to date
-//! as its own. This fails only if Z lost *e* in a restart in between. Then Z is recovering, and the claim is that its floor is at least
-//! *e*, and so is X's log. A log that ends at or after a committed entry contains it, because the leaders of all later terms did (by
-//! induction over terms; losing the tail of a log, or truncating it to match a leader's, does not change earlier entries).
+//! Let *e* be an entry that a leader L committed in some term, and let *e* survive on some voter V. Let X be
+//! elected in a later term. Raft argues that a majority acknowledged *e* and a majority elected X, so some Z
+//! did both, and Z votes only for logs at least as up to date as its own. This fails only if Z lost *e* in a
+//! restart in between. Then Z is recovering, and the claim is that its floor is at least *e*, and so is X's
+//! log. A log that ends at or after a committed entry contains it, because the leaders of all later terms did
+//! (by induction over terms; losing the tail of a log, or truncating it to match a leader's, does not change
+//! earlier entries).
 //!
-//! Between the two rounds there is a moment *m*, after the restart of Z, at which each voter is in the same run as for its second response.
+//! Between the two rounds there is a moment *m*, after the restart of Z, at which each voter is in the same
+//! run as for its second response.
 //!
-//! - If the run in which L led is still alive at *m*: Z received *e* from L before *m*, so L had it before *m*, and a run does not lose its
-//!   log. L's second response covers *e*. (If a leader without *e* had truncated it meanwhile, *e* would not be committed.)
-//! - If that run has ended by *m*: every acknowledgement that L ever counted was given before *m*. So V had *e* before *m*, and still has
-//!   it. V's second response covers *e*.
+//! - If the run in which L led is still alive at *m*: Z received *e* from L before *m*, so L had it before
+//!   *m*, and a run does not lose its log. L's second response covers *e*. (If a leader without *e* had
+//!   truncated it meanwhile, *e* would not be committed.)
+//! - If that run has ended by *m*: every acknowledgement that L ever counted was given before *m*. So V had
+//!   *e* before *m*, and still has it. V's second response covers *e*.
 //!
-//! One round is not enough: V could respond and then acknowledge *e*, and then L could lose its log and respond too.
+//! One round is not enough: V could respond and then acknowledge *e*, and then L could lose its log and
+//! respond too.
 //!
-//! So each vote is safe on its own. It does not matter if the floors of two nodes differ, if one is older, or if a leader appears and
-//! commits entries after a floor was taken. Acknowledgements of the current run are in the log, where Raft's own rule sees them, and those
-//! of earlier runs were all given before *m*. A floor stays valid for the whole run of its node. It is dropped when a voter restarts or
-//! does not respond, but only so that the cluster neither waits for a log that is gone nor decides without a voter that may have a longer
-//! one.
+//! So each vote is safe on its own. It does not matter if the floors of two nodes differ, if one is older, or
+//! if a leader appears and commits entries after a floor was taken. Acknowledgements of the current run are
+//! in the log, where Raft's own rule sees them, and those of earlier runs were all given before *m*. A floor
+//! stays valid for the whole run of its node. It is dropped when a voter restarts or does not respond, but
+//! only so that the cluster neither waits for a log that is gone nor decides without a voter that may have a
+//! longer one.
 //!
 //! # Which voters must respond
 //!
-//! The lost tail may have contained a membership change. So the voters of every membership named in any response must respond too, until
-//! the set stops growing. Membership entries are fsynced before they are acknowledged, regardless of `appendfsync` (`log_storage.rs`). So a
-//! majority of each committed membership's voters knows the next membership, and following that chain leads to the latest one.
+//! The lost tail may have contained a membership change. So the voters of every membership named in any
+//! response must respond too, until the set stops growing. Membership entries are fsynced before they are
+//! acknowledged, regardless of `appendfsync` (`log_storage.rs`). So a majority of each committed membership's
+//! voters knows the next membership, and following that chain leads to the latest one.
 //!
-//! A response whose log ends before that of the polling node adds no voters, because it may name nodes that have been removed since. The
-//! argument above needs only the floor of Z. Its chain starts at its own last membership, and a membership that was committed after that one
-//! and is needed to find *e* is only in longer logs.
+//! A response whose log ends before that of the polling node adds no voters, because it may name nodes that
+//! have been removed since. The argument above needs only the floor of Z. Its chain starts at its own last
+//! membership, and a membership that was committed after that one and is needed to find *e* is only in longer
+//! logs.
 //!
 //! A leader that is no longer a voter is not polled. So it must commit nothing that Z can lose:
 //!
-//! - It proposes no writes (`consensus/proposer.rs`). All its writes precede the entry that demotes it. If Z has that entry, it has *e* too.
-//!   Otherwise Z polls L.
-//! - A former voter can be elected (`network.rs`), and then commits the entries of earlier terms by the first entry of its own. That entry
-//!   is fsynced like a membership entry, with the same remaining risk: that several disks lose fsynced data.
+//! - It proposes no writes (`consensus/proposer.rs`). All its writes precede the entry that demotes it. If Z
+//!   has that entry, it has *e* too. Otherwise Z polls L.
+//! - A former voter can be elected (`network.rs`), and then commits the entries of earlier terms by the first
+//!   entry of its own. That entry is fsynced like a membership entry, with the same remaining risk: that
+//!   several disks lose fsynced data.
 //!
-//! A single voter is a majority by itself: if its disk loses even fsynced data, no other voter could notice. So with one voter all members
-//! must respond, because every new voter was a member first. The remaining risk is that several disks lose fsynced data that includes the
-//! same membership change. A single voter replicates only durable entries (`log_storage.rs`), so a learner never has the longest log.
+//! A single voter is a majority by itself: if its disk loses even fsynced data, no other voter could notice.
+//! So with one voter all members must respond, because every new voter was a member first. The remaining risk
+//! is that several disks lose fsynced data that includes the same membership change. A single voter
+//! replicates only durable entries (`log_storage.rs`), so a learner never has the longest log.
 //!
-//! None of this holds for a single voter that is *distrusted*. Its data directory may be from before the other voters were members, or it
-//! may have received such an old membership from their leader. So it takes no floor. It waits for a leader, or for `QUORATE RECOVER`.
+//! None of this holds for a single voter that is *distrusted*. Its data directory may be from before the
+//! other voters were members, or it may have received such an old membership from their leader. So it takes
+//! no floor. It waits for a leader, or for `QUORATE RECOVER`.
 //!
 //! # Logs that a repair has cut
 //!
-//! A repair may cut a damaged log anywhere, so such a log says nothing about committed entries or memberships. There is no floor while
-//! those logs are a majority: every other majority has a voter for which the arguments above hold (R141). A replica that has never
-//! voted in a shard does not count as cut there (`consensus/recovering.rs`).
+//! A repair may cut a damaged log anywhere, so such a log says nothing about committed entries or
+//! memberships. There is no floor while those logs are a majority: every other majority has a voter for which
+//! the arguments above hold (R141). A replica that has never voted in a shard does not count as cut there
+//! (`consensus/recovering.rs`).
 //!
 //! # Lost votes
 //!
-//! If the vote file itself is damaged, the node could vote twice in a term, or acknowledge an old leader's entry after electing a new
-//! leader. So it neither votes nor acknowledges until all voters have responded twice, whatever their state is. It then moves to the
-//! greatest term that any of them has seen, as if it had voted for itself in that term. A candidate persists its term before it requests
-//! votes, so (by the moment *m*) every term in which the lost vote still matters is among the responses.
+//! If the vote file itself is damaged, the node could vote twice in a term, or acknowledge an old leader's
+//! entry after electing a new leader. So it neither votes nor acknowledges until all voters have responded
+//! twice, whatever their state is. It then moves to the greatest term that any of them has seen, as if it had
+//! voted for itself in that term. A candidate persists its term before it requests votes, so (by the moment
+//! *m*) every term in which the lost vote still matters is among the responses.
 //!
 //! # Acknowledging while recovering
 //!
-//! A recovering node that knows its vote acknowledges a leader's entries. That is safe. An acknowledgement states that the log matches the
-//! leader's up to an index, that it is durable, and that the node has promised nothing to a later term. All three are true, and none
-//! concerns entries that the node once had.
+//! A recovering node that knows its vote acknowledges a leader's entries. That is safe. An acknowledgement
+//! states that the log matches the leader's up to an index, that it is durable, and that the node has
+//! promised nothing to a later term. All three are true, and none concerns entries that the node once had.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -221,7 +236,8 @@ impl LogTrust {
         }
     }
 
-    /// Starts recovery because another member knows that this data directory is an older copy or lacks acknowledged entries.
+    /// Starts recovery because another member knows that this data directory is an older copy or lacks
+    /// acknowledged entries.
     pub(crate) fn distrust(&self) {
         self.distrusted.store(true, Ordering::Relaxed);
         self.trusted.store(false, Ordering::Relaxed);
@@ -231,8 +247,8 @@ impl LogTrust {
         self.trusted.load(Ordering::Relaxed)
     }
 
-    /// Records a leadership transfer. The leader commits nothing more in its term even if the transfer fails, so recovering voters must not
-    /// wait for it.
+    /// Records a leadership transfer. The leader commits nothing more in its term even if the transfer fails,
+    /// so recovering voters must not wait for it.
     pub(crate) fn resign(&self, term: u64) {
         if !is_injected(Bug::RecoveringVotersAwaitOldLeader) {
             self.resigned.store(term, Ordering::Relaxed);
@@ -244,7 +260,8 @@ impl LogTrust {
         self.vote_known.load(Ordering::Relaxed)
     }
 
-    /// Whether this node's recovery state permits a vote for a log that ends at `last`. Only trusted voters vote in a leadership transfer.
+    /// Whether this node's recovery state permits a vote for a log that ends at `last`. Only trusted voters
+    /// vote in a leadership transfer.
     pub(crate) fn allows(&self, last: Option<&LogId>, is_transfer: bool) -> bool {
         self.is_trusted() || !is_transfer && self.floor().is_some_and(|floor| last >= Some(&floor.last))
     }
@@ -296,11 +313,13 @@ impl DedupLogger {
 }
 
 impl Consensus {
-    /// Waits until this recovering voter has caught up and may vote normally. Meanwhile it votes by a floor if necessary.
+    /// Waits until this recovering voter has caught up and may vote normally. Meanwhile it votes by a floor
+    /// if necessary.
     pub(crate) async fn recover_voter(&self, trust: &LogTrust) {
         let mut logger = DedupLogger::default();
         logger.warn(
-            "the log may lack acknowledged writes: this node does not vote until it has caught up with a leader"
+            "the log may lack acknowledged writes: this node does not vote until it has caught up with a \
+             leader"
                 .to_owned(),
         );
         let since = Instant::now();
@@ -313,8 +332,9 @@ impl Consensus {
                     if since.elapsed() > WARN_AFTER {
                         let who = silent.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
                         logger.warn(format!(
-                            "there is no leader to catch up with, and not all voters respond (missing: node {who}). If a majority \
-                             may have lost log entries, all voters must respond. If one is permanently lost, see `quorate recover`"
+                            "there is no leader to catch up with, and not all voters respond (missing: node \
+                             {who}). If a majority may have lost log entries, all voters must respond. If \
+                             one is permanently lost, see `quorate recover`"
                         ));
                     }
                     None
@@ -332,9 +352,11 @@ impl Consensus {
         tracing::info!("caught up: this node votes again");
     }
 
-    /// Whether this node's log has every entry that the leader had when it was first asked. `goal` keeps its term and that index.
+    /// Whether this node's log has every entry that the leader had when it was first asked. `goal` keeps its
+    /// term and that index.
     ///
-    /// The leader's commit index is not enough: it may yet commit an entry by an acknowledgement of this node's earlier run (R143).
+    /// The leader's commit index is not enough: it may yet commit an entry by an acknowledgement of this
+    /// node's earlier run (R143).
     async fn has_caught_up(&self, trust: &LogTrust, goal: &mut Option<(u64, u64)>) -> bool {
         let view = self.view();
         if !trust.knows_its_vote() || view.leader.is_none() {
@@ -416,8 +438,8 @@ impl Consensus {
         // openraft's timer fires once for each deadline, and may have done so while elections were disabled.
         let _is_stopping = self.raft.trigger().tick().await;
         logger.warn(format!(
-            "a majority of the voters may have lost log entries, and all voters have responded: the longest log wins. It is on node \
-             {} and ends at entry {} of term {}{}",
+            "a majority of the voters may have lost log entries, and all voters have responded: the longest \
+             log wins. It is on node {} and ends at entry {} of term {}{}",
             floor.holder,
             floor.last.index,
             term_of(&floor.last),
@@ -464,7 +486,8 @@ impl Consensus {
 fn loss_warning(floor: &VoteFloor) -> &'static str {
     match floor.may_have_lost_unsynced {
         true => {
-            ". With appendfsync everysec, writes that were acknowledged within about a second before the crash may be lost"
+            ". With appendfsync everysec, writes that were acknowledged within about a second before the \
+             crash may be lost"
         }
         false => ". Nothing that was acknowledged is lost, unless a disk lost what it had confirmed",
     }
@@ -490,7 +513,8 @@ mod tests {
         }
     }
 
-    /// Three voters, two of them recovering. The second has the most up-to-date log, the third the highest index.
+    /// Three voters, two of them recovering. The second has the most up-to-date log, the third the highest
+    /// index.
     fn three() -> Round {
         Round::from([
             (1, node(4, 2, 10, UNSYNCED)),
@@ -588,7 +612,8 @@ mod tests {
             members: members.iter().copied().collect(),
             ..node(1, 2, index, UNSYNCED)
         };
-        // Node 1 has been removed. The new learner 3 has only the first entry, and the learner 4 has not responded yet.
+        // Node 1 has been removed. The new learner 3 has only the first entry, and the learner 4 has not
+        // responded yet.
         let mut round = Round::from([(2, membership(10, &[2], &[2, 3, 4])), (3, membership(0, &[1], &[1]))]);
         assert_eq!(required(2, &round), BTreeSet::from([2, 3, 4]));
 

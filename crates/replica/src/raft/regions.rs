@@ -1,4 +1,5 @@
-//! What a standby region needs from Raft. Its nodes are learners; `quorate_cluster` decides when they become the voters.
+//! What a standby region needs from Raft. Its nodes are learners; `quorate_cluster` decides when they become
+//! the voters.
 
 use std::io;
 use std::sync::Arc;
@@ -60,7 +61,8 @@ pub(crate) fn terms_of(log: &Log) -> Ancestry {
     terms
 }
 
-/// The last index up to which a log with these terms equals the inherited log. Entries of one term come from one leader.
+/// The last index up to which a log with these terms equals the inherited log. Entries of one term come from
+/// one leader.
 pub(crate) fn common_index(terms: &Ancestry, ancestry: &Ancestry) -> Option<u64> {
     let common = |(term, last): &(u64, u64)| {
         ancestry.iter().find(|(other, _)| other == term).map(|(_, end)| *end.min(last))
@@ -92,7 +94,8 @@ impl Consensus {
         self.leadership.region_lease.0.store(until.map_or(u64::MAX, Instant::as_nanos), Ordering::Relaxed);
     }
 
-    /// Retains the log after `index` for the standby region, and a snapshot from which a rewind can replay it. `None` ends the retention.
+    /// Retains the log after `index` for the standby region, and a snapshot from which a rewind can replay
+    /// it. `None` ends the retention.
     pub fn retain_backlog_after(&self, index: Option<u64>) {
         self.snapshots.retain_base_for(index);
     }

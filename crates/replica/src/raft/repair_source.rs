@@ -1,4 +1,5 @@
-//! A running node's part in the repair of other nodes and of itself: it serves good copies, and records where its peers are.
+//! A running node's part in the repair of other nodes and of itself: it serves good copies, and records where
+//! its peers are.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,7 +20,8 @@ use crate::transport::handshake::AuthenticatedCaller;
 use crate::transport::repair::{GoodCopy, RepairRequest, read_request, respond};
 use crate::types::NodeId;
 
-/// The file with the bus addresses of the other members, one per line. A node needs it when its log or its snapshot is unreadable.
+/// The file with the bus addresses of the other members, one per line. A node needs it when its log or its
+/// snapshot is unreadable.
 pub(crate) const PEERS_FILE: &str = "peers";
 
 impl RpcServer {
@@ -73,7 +75,8 @@ impl RpcServer {
         Ok(entry.map(|entry| GoodCopy::Bytes(entry.payload)))
     }
 
-    /// The newest snapshot, if it covers `index`. Otherwise this requests a new one, for the caller's next attempt.
+    /// The newest snapshot, if it covers `index`. Otherwise this requests a new one, for the caller's next
+    /// attempt.
     async fn snapshot_from(&self, index: u64, is_for_witness: bool) -> io::Result<Option<(GoodCopy, Pin)>> {
         if self.identity.is_witness() || self.host_state.leader_view().is_some() {
             return Ok(None);
@@ -95,7 +98,8 @@ impl RpcServer {
 
     /// Whether this node has every committed entry of its shard, whatever the log of node `id` contains.
     async fn can_do_without(&self, id: NodeId) -> bool {
-        // A witness may lead although no other data node can catch up from it. Then node `id` has the only current copy.
+        // A witness may lead although no other data node can catch up from it. Then node `id` has the only
+        // current copy.
         if self.identity.is_witness() {
             return false;
         }
@@ -104,7 +108,8 @@ impl RpcServer {
             || is_injected(Bug::DiscardWithoutLeader)
     }
 
-    /// Whether this node and `id` are the only voters, and this one has lost nothing. Every majority contains both, so there can be no leader.
+    /// Whether this node and `id` are the only voters, and this one has lost nothing. Every majority contains
+    /// both, so there can be no leader.
     fn is_complete_half(&self, id: NodeId) -> bool {
         let metrics = self.raft.metrics();
         let voters = metrics.borrow_watched().membership_config.membership().voter_sets().clone();

@@ -1,12 +1,13 @@
 //! Checks Raft's messages for signs of a reverted data directory, before Raft sees them (R5).
 //!
-//! [`history`](super::history) finds logs that contradict each other, and no heartbeat may truncate a log before it does. Three
-//! effects of a revert need no contradiction:
+//! [`history`](super::history) finds logs that contradict each other, and no heartbeat may truncate a log
+//! before it does. Three effects of a revert need no contradiction:
 //!
-//! - A node is the only voter in its log, although the cluster has had other voters since. Its own vote would elect it. It becomes a
-//!   distrusted [recovering voter](super::recovering_voter), which never elects itself alone.
-//! - A voter has forgotten its vote, so one term has two leaders, or the same one twice. openraft cannot order their votes or
-//!   their entries.
+//! - A node is the only voter in its log, although the cluster has had other voters since. Its own vote would
+//!   elect it. It becomes a distrusted [recovering voter](super::recovering_voter), which never elects itself
+//!   alone.
+//! - A voter has forgotten its vote, so one term has two leaders, or the same one twice. openraft cannot
+//!   order their votes or their entries.
 //! - A response has a vote for this node in a term that it has forgotten.
 
 use std::io;
@@ -58,10 +59,11 @@ impl OwnLog {
     }
 }
 
-/// Limits the commit index of a request to the entries that this log is known to share with the leader's, and returns the last of them.
+/// Limits the commit index of a request to the entries that this log is known to share with the leader's, and
+/// returns the last of them.
 ///
-/// openraft keeps a higher index for the rest of the term. If a reverted node leads that term again, the index would commit the entries
-/// of its new history before a majority has them.
+/// openraft keeps a higher index for the rest of the term. If a reverted node leads that term again, the
+/// index would commit the entries of its new history before a majority has them.
 fn limit_commit(request: &mut AppendEntriesRequest<TypeConfig>, matches: bool) -> Option<LogId> {
     let end = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     let shared = end.filter(|_| matches);
@@ -71,8 +73,9 @@ fn limit_commit(request: &mut AppendEntriesRequest<TypeConfig>, matches: bool) -
     shared
 }
 
-/// Whether a request conflicts with a log that ends with an entry of the sender's own term. A leader never replaces its entries, so the
-/// sender leads that term for the second time. openraft would take the new entries for flushed, because the replaced ones were.
+/// Whether a request conflicts with a log that ends with an entry of the sender's own term. A leader never
+/// replaces its entries, so the sender leads that term for the second time. openraft would take the new
+/// entries for flushed, because the replaced ones were.
 fn replaces_own_entries(
     request: &AppendEntriesRequest<TypeConfig>,
     last: LogId,
@@ -85,9 +88,11 @@ fn replaces_own_entries(
         && !is_injected(Bug::SecondLeaderIsFollowed)
 }
 
-/// Anonymizes a vote in a response that is for this node in a term after that of `own`, its vote. A reverted node has forgotten that term.
+/// Anonymizes a vote in a response that is for this node in a term after that of `own`, its vote. A reverted
+/// node has forgotten that term.
 ///
-/// openraft would take the vote for its own. It would lead the later term without an election, or go on with the campaign of the earlier one.
+/// openraft would take the vote for its own. It would lead the later term without an election, or go on with
+/// the campaign of the earlier one.
 pub(super) fn disown_forgotten_vote(vote: &mut Vote, own: Vote) {
     let is_forgotten =
         vote.leader_id.voted_for == own.leader_id.voted_for && vote.leader_id.term > own.leader_id.term;
@@ -100,8 +105,8 @@ impl RpcServer {
     /// Checks a request without entries, which comes without a history report, and limits its commit index.
     ///
     /// # Errors
-    /// If the sender is the second leader of its term, or if Raft would truncate a committed entry. The connection for entries then
-    /// compares the histories.
+    /// If the sender is the second leader of its term, or if Raft would truncate a committed entry. The
+    /// connection for entries then compares the histories.
     pub(super) fn check_heartbeat(&self, request: &mut AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         let (previous, reached) = (request.prev_log_id, commit_index(request));
         let own = OwnLog {
@@ -125,7 +130,8 @@ impl RpcServer {
         Ok(())
     }
 
-    /// The same on the connection for entries. This node can follow such a leader only in a later term, and so causes an election.
+    /// The same on the connection for entries. This node can follow such a leader only in a later term, and
+    /// so causes an election.
     pub(super) async fn check_streamed_truncation(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -137,8 +143,8 @@ impl RpcServer {
         checked
     }
 
-    /// Limits the commit index of a request on the connection for entries. `shared` is the result for the previous request, whose entries
-    /// may not be in the log yet.
+    /// Limits the commit index of a request on the connection for entries. `shared` is the result for the
+    /// previous request, whose entries may not be in the log yet.
     pub(super) fn limit_streamed_commit(
         &self,
         request: &mut AppendEntriesRequest<TypeConfig>,
@@ -148,7 +154,8 @@ impl RpcServer {
         limit_commit(request, request.prev_log_id.is_none_or(is_held))
     }
 
-    /// Checks a leader that has committed the entries up to the index `reached`. Fails if this node has known another leader in that term.
+    /// Checks a leader that has committed the entries up to the index `reached`. Fails if this node has known
+    /// another leader in that term.
     fn check_sender(&self, sender: Vote, reached: u64) -> io::Result<()> {
         let is_rival = |known: Vote| {
             known.committed
@@ -162,8 +169,8 @@ impl RpcServer {
         Ok(())
     }
 
-    /// Checks the sender of entries or of a snapshot, whose history agrees with that of this node. If it is the second leader of its term,
-    /// this node can follow it only in a later one, and so causes an election.
+    /// Checks the sender of entries or of a snapshot, whose history agrees with that of this node. If it is
+    /// the second leader of its term, this node can follow it only in a later one, and so causes an election.
     pub(super) async fn check_replicating_sender(
         &self,
         sender: Vote,
@@ -198,7 +205,8 @@ impl RpcServer {
         }
     }
 
-    /// No other node can commit an entry beyond the log of the only voter, or lead in a later term. A new leader may know no commit index.
+    /// No other node can commit an entry beyond the log of the only voter, or lead in a later term. A new
+    /// leader may know no commit index.
     fn check_progress(&self, sender: Vote, reached: u64) {
         if !self.is_only_voter.load(Ordering::Relaxed) || is_injected(Bug::OnlyVoterIgnoresLaterLeader) {
             return;
@@ -243,8 +251,9 @@ fn commit_index(request: &AppendEntriesRequest<TypeConfig>) -> u64 {
     request.leader_commit.map_or(0, |id| id.index)
 }
 
-/// An estimate of the commit index, which a restarted leader does not know yet. It covers all memberships but the latest, and those
-/// are committed. It may cover other entries that are not, which at worst makes a node wait for its leader.
+/// An estimate of the commit index, which a restarted leader does not know yet. It covers all memberships but
+/// the latest, and those are committed. It may cover other entries that are not, which at worst makes a node
+/// wait for its leader.
 fn committed_by_report(report: Option<&HistoryReport>) -> u64 {
     report.map_or(0, |report| report.quorum.membership_index.saturating_sub(1))
 }

@@ -1,4 +1,5 @@
-//! The server side of the cluster bus: accepts connections from other nodes, admits them and serves their requests.
+//! The server side of the cluster bus: accepts connections from other nodes, admits them and serves their
+//! requests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -243,7 +244,8 @@ impl RpcServer {
             }
             class => {
                 reader.set_limit(MESSAGE_BYTES_MAX);
-                // The leader's entries must be read to free memory. Forwarded batches and published messages can wait.
+                // The leader's entries must be read to free memory. Forwarded batches and published messages
+                // can wait.
                 let can_wait = matches!(class, Class::Forward | Class::Messages);
                 reader.set_budget(self.proposer.env.memory.clone(), can_wait);
                 if matches!(class, Class::Log | Class::Snapshot) && !self.trust.knows_its_vote() {
@@ -266,8 +268,8 @@ impl RpcServer {
         }
     }
 
-    /// Checks that the caller is still the latest run of its data directory. A second copy may have connected meanwhile (R5). Also
-    /// checks that this node is still on the caller's timeline.
+    /// Checks that the caller is still the latest run of its data directory. A second copy may have connected
+    /// meanwhile (R5). Also checks that this node is still on the caller's timeline.
     fn check_run(&self, caller: Caller) -> io::Result<()> {
         if caller.id != 0 {
             self.identity.timeline_guard(caller.cluster).check()?;
@@ -298,7 +300,8 @@ impl RpcServer {
             let why = match self.identity.timeline().peers.is_empty() {
                 true => "the caller belongs to another cluster",
                 false => {
-                    "the caller belongs to another cluster, or a takeover or a recovery separates it from this node"
+                    "the caller belongs to another cluster, or a takeover or a recovery separates it from \
+                     this node"
                 }
             };
             return Err(why.to_owned().into());
@@ -344,7 +347,8 @@ impl RpcServer {
                     let id = m.get(..8).ok_or(io::ErrorKind::InvalidData)?;
                     let id = u64::from_le_bytes(id.try_into().expect("eight bytes"));
                     let (mut request, rest) = decode_first::<Request>(&m[8..])?;
-                    // A caller without a node ID has skipped the identity check, so it may only join (R5), or compare histories.
+                    // A caller without a node ID has skipped the identity check, so it may only join (R5), or
+                    // compare histories.
                     let needs_identity = match &request {
                         Request::Join(_) | Request::Region(RegionRequest::Announce(_)) => false,
                         Request::Region(r) => !r.crosses_timelines() || from.cluster != self.identity.cluster(),
@@ -369,7 +373,8 @@ impl RpcServer {
                             continue;
                         }
                     };
-                    // The candidate has made this request before the handshake showed it the version of this node.
+                    // The candidate has made this request before the handshake showed it the version of this
+                    // node.
                     if matches!(request, Request::Vote(_)) && exchanges_reports(&self.identity, from.max_level) {
                         let _ = tx.try_send((id, None, Response::Failed("the request has no history".to_owned())));
                         continue;
@@ -559,7 +564,8 @@ impl RpcServer {
             tokio::select! {
                 biased;
                 mut result = output.next() => {
-                    // Write all available responses together. An error ends the stream, which must not be polled again.
+                    // Write all available responses together. An error ends the stream, which must not be
+                    // polled again.
                     let ended = loop {
                         match result {
                             Some(Ok(answer)) => {
@@ -581,7 +587,8 @@ impl RpcServer {
                         return ended;
                     }
                 }
-                // Stop reading while the replica is behind or the disk is full. TCP carries the back-pressure to the leader.
+                // Stop reading while the replica is behind or the disk is full. TCP carries the back-pressure
+                // to the leader.
                 message = async {
                     self.disk_space.wait_for_space().await;
                     (tx.has_room().await, reader.next_message().await)
@@ -612,8 +619,8 @@ impl RpcServer {
         }
     }
 
-    /// Proposes the batches that a gateway node forwards. Rejections are reported back, and the gateway node retries here or at the next
-    /// leader (R15).
+    /// Proposes the batches that a gateway node forwards. Rejections are reported back, and the gateway node
+    /// retries here or at the next leader (R15).
     async fn forward<R, W>(
         self: Arc<Self>,
         from: Caller,
@@ -624,8 +631,8 @@ impl RpcServer {
         R: AsyncRead + Unpin + Send,
         W: AsyncWrite + Unpin + Send,
     {
-        // Enough for all batches in flight. If a notice is dropped, the gateway node only loses the certainty that the batch was not
-        // applied.
+        // Enough for all batches in flight. If a notice is dropped, the gateway node only loses the certainty
+        // that the batch was not applied.
         let (refused, mut refusals) = mpsc::channel::<Bytes>(64);
         loop {
             tokio::select! {
@@ -707,8 +714,9 @@ impl RpcServer {
 
     /// Commits the membership before a snapshot is installed.
     ///
-    /// If a snapshot conflicts with the log, openraft truncates the log to the commit index and asserts that this index covers the
-    /// second-to-last membership. After a restart it may not, because the commit index is not persisted.
+    /// If a snapshot conflicts with the log, openraft truncates the log to the commit index and asserts that
+    /// this index covers the second-to-last membership. After a restart it may not, because the commit index
+    /// is not persisted.
     async fn commit_membership(&self, vote: Vote, snapshot: Option<LogId>) {
         let now = self.raft.metrics().borrow_watched().clone();
         let committed = *now.committed_membership_config.log_id();
@@ -736,7 +744,8 @@ pub(super) fn holds(log: &Log, shard: ShardId, id: LogId) -> bool {
     }
 }
 
-/// The number and the bytes of those entries of a message that the log lacks. A new leader also sends entries that a follower has.
+/// The number and the bytes of those entries of a message that the log lacks. A new leader also sends entries
+/// that a follower has.
 fn entries_to_write(log: &Log, shard: ShardId, entries: &[Entry], message_bytes: u64) -> (u64, u64) {
     let is_held = |entry: &&Entry| holds(log, shard, entry.log_id);
     let (mut count, mut bytes) = (entries.len() as u64, message_bytes);
@@ -787,8 +796,8 @@ impl RpcServer {
         send(&mut stream, &encode(&places)).await
     }
 
-    /// Decides whether an unknown run may supersede the member that it claims to be. Returns true if the member's previous run is certainly
-    /// dead.
+    /// Decides whether an unknown run may supersede the member that it claims to be. Returns true if the
+    /// member's previous run is certainly dead.
     ///
     /// # Errors
     /// If another run of the same data directory is alive at the member's address.
@@ -809,10 +818,12 @@ impl RpcServer {
                 if self.identity.conflicting_member(id, it).is_none() {
                     return Ok(true);
                 }
-                // The member may be dead or partitioned. Only a leader that still gets responses from it can tell.
+                // The member may be dead or partitioned. Only a leader that still gets responses from it can
+                // tell.
                 if !hears {
                     self.identity.note_undecided(id, it.run());
-                    // While another node leads, its record decides which run is the member, not this inconclusive check (R90).
+                    // While another node leads, its record decides which run is the member, not this
+                    // inconclusive check (R90).
                     return Ok(self.leads());
                 }
                 true

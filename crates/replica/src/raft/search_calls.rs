@@ -1,5 +1,5 @@
-//! Carries a search to a node that has its index, and the requests for a cursor to the node that has that. Cursors exist from cluster
-//! version 8 on, so all members know their request.
+//! Carries a search to a node that has its index, and the requests for a cursor to the node that has that.
+//! Cursors exist from cluster version 8 on, so all members know their request.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -78,18 +78,21 @@ impl Consensus {
         self.search_inbox.searches.calls()
     }
 
-    /// Whether the binary of another member executes forwarded searches. With `must_answer`, also whether that member answers now.
+    /// Whether the binary of another member executes forwarded searches. With `must_answer`, also whether
+    /// that member answers now.
     pub async fn takes_searches(&self, id: NodeId, must_answer: bool) -> bool {
         if self.level() >= SEARCH_SINCE_LEVEL && !must_answer {
             return true;
         }
 
-        // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
+        // An older binary would close the connection (R86). After the probe, the version is that of the
+        // peer's current process.
         let probe = self.call(id, Request::Probe, self.request_timeout(id, PROBE_TIMEOUT)).await;
         probe.is_ok() && self.identity.max_level_of(id) >= SEARCH_SINCE_LEVEL
     }
 
-    /// The response of a member that [takes searches](Self::takes_searches). `None` if there is none within `limit`.
+    /// The response of a member that [takes searches](Self::takes_searches). `None` if there is none within
+    /// `limit`.
     pub async fn call_search(
         &self,
         id: NodeId,

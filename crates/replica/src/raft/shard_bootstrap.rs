@@ -1,8 +1,9 @@
 //! Bootstraps the Raft group of a shard other than shard 0.
 //!
-//! The *founders* of a shard are the membership that shard 0 had at some moment. The log of shard 0 distributes them to all nodes, and each
-//! node writes them to the new shard's log as entry 0 of term 0. So all logs start identically without a vote, however late or often a node
-//! does this. An ordinary election follows.
+//! The *founders* of a shard are the membership that shard 0 had at some moment. The log of shard 0
+//! distributes them to all nodes, and each node writes them to the new shard's log as entry 0 of term 0. So
+//! all logs start identically without a vote, however late or often a node does this. An ordinary election
+//! follows.
 
 use std::io;
 
@@ -22,8 +23,9 @@ use crate::types::{Entry, Membership, NodeId, log_id};
 /// For this many election timeouts, only the preferred leader of a new shard campaigns.
 const HEAD_START: u32 = 3;
 
-/// The preferred leader of a shard while all voters are up. `first` is the leader of shard 0, which has no preference. That node swaps one
-/// shard with the voter that would have led shard 0, so at most two shards move when it changes.
+/// The preferred leader of a shard while all voters are up. `first` is the leader of shard 0, which has no
+/// preference. That node swaps one shard with the voter that would have led shard 0, so at most two shards
+/// move when it changes.
 #[must_use]
 pub fn preferred_leader(shard: ShardId, voters: &[NodeId], first: Option<NodeId>) -> Option<NodeId> {
     let mut voters = voters.to_vec();
@@ -33,8 +35,8 @@ pub fn preferred_leader(shard: ShardId, voters: &[NodeId], first: Option<NodeId>
     voters.get(if is_given { 0 } else { number.checked_rem(voters.len())? }).copied()
 }
 
-/// Decodes a shard's founders. Returns `None` if they belong to the cluster that this one was restored or recovered from. Their node IDs
-/// mean other nodes here, which would form a second Raft group for the shard.
+/// Decodes a shard's founders. Returns `None` if they belong to the cluster that this one was restored or
+/// recovered from. Their node IDs mean other nodes here, which would form a second Raft group for the shard.
 fn membership_in(founders: &[u8], cluster: u64) -> io::Result<Option<Membership>> {
     founders.strip_prefix(&cluster.to_le_bytes()).map(v5::decode).transpose()
 }
@@ -43,8 +45,9 @@ fn encode_founders(cluster: u64, membership: &Membership) -> Vec<u8> {
     [&cluster.to_le_bytes()[..], &v5::encode(membership)].concat()
 }
 
-/// Writes the initial membership to a shard's log if that is empty, and returns whether it did. The entry is durable before the node does
-/// anything in the shard, so a node without the entry has promised nothing there.
+/// Writes the initial membership to a shard's log if that is empty, and returns whether it did. The entry is
+/// durable before the node does anything in the shard, so a node without the entry has promised nothing
+/// there.
 pub(crate) async fn init_log(log: &Log, shard: ShardId, membership: Membership) -> io::Result<bool> {
     let state = log.state(shard);
     if state.last.or(state.purged).is_some() {
@@ -77,7 +80,8 @@ impl Consensus {
                 format!("the initial membership of shard {} cannot be decoded: {error}", shard.number()),
             )
         })?;
-        // A shard that the former cluster had only planned is created by the restored node. It is the only voter until all shards exist.
+        // A shard that the former cluster had only planned is created by the restored node. It is the only
+        // voter until all shards exist.
         let is_restored_node = |own: &Membership| own.voter_ids().eq([self.identity.node_id()]);
         let Some(membership) = named.or_else(|| Some(self.membership()).filter(is_restored_node)) else {
             return Ok(false);
@@ -85,7 +89,8 @@ impl Consensus {
         init_log(&self.log, shard, membership).await
     }
 
-    /// Whether this node is the single founder of a shard, and has neither campaigned there nor received an entry.
+    /// Whether this node is the single founder of a shard, and has neither campaigned there nor received an
+    /// entry.
     pub(crate) fn is_founder_before_election(&self, shard: ShardId, founders: &[u8]) -> bool {
         let me = self.identity.node_id();
         let named = membership_in(founders, self.identity.cluster()).ok().flatten();
@@ -96,13 +101,15 @@ impl Consensus {
             && !is_injected(Bug::RestartedFounderElectsAlone)
     }
 
-    /// Gives the preferred leader of a new shard a head start. It uses a pre-vote, because the shard may be new only to this node.
+    /// Gives the preferred leader of a new shard a head start. It uses a pre-vote, because the shard may be
+    /// new only to this node.
     pub(crate) async fn favor_preferred_leader(&self, first: &Self) {
         let mut reported = None;
         while let Some(node) = self.unconfirmed_voter(first).await {
             if reported.replace(node) != Some(node) {
                 tracing::warn!(
-                    "this node does not start a new log alone until node {node} confirms that it has not run yet"
+                    "this node does not start a new log alone until node {node} confirms that it has not run \
+                     yet"
                 );
             }
             clock::sleep(self.timing.election.0).await;
@@ -128,8 +135,8 @@ impl Consensus {
 
     /// A voter of shard 0 that may know this shard to be running without this node.
     ///
-    /// A single founder needs no other vote. If shard 0 has other voters by now, this data directory may predate a start of the shard that
-    /// they remember. So all of them must confirm that they know of none.
+    /// A single founder needs no other vote. If shard 0 has other voters by now, this data directory may
+    /// predate a start of the shard that they remember. So all of them must confirm that they know of none.
     async fn unconfirmed_voter(&self, first: &Self) -> Option<NodeId> {
         let me = self.identity.node_id();
         if self.view().voters != [me] {

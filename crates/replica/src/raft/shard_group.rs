@@ -37,8 +37,8 @@ impl Consensus {
         }
     }
 
-    /// Sleeps before a retry. Shard 0 sleeps for `time`. The other shards sleep until the next shared heartbeat, so that a hundred
-    /// leaderless shards leave CPU time for their elections.
+    /// Sleeps before a retry. Shard 0 sleeps for `time`. The other shards sleep until the next shared
+    /// heartbeat, so that a hundred leaderless shards leave CPU time for their elections.
     pub(crate) fn pause(&self, time: Duration) -> clock::Sleep {
         if self.identity.is_shard_zero() { clock::sleep(time) } else { clock::tick(self.timing.heartbeat) }
     }
@@ -54,8 +54,8 @@ impl Consensus {
         true
     }
 
-    /// Returns a voter set that this Raft group still depends on and that differs from the sorted `voters`. During a change, that is the
-    /// old set.
+    /// Returns a voter set that this Raft group still depends on and that differs from the sorted `voters`.
+    /// During a change, that is the old set.
     #[must_use]
     pub fn voters_other_than(&self, voters: &[NodeId]) -> Option<Vec<NodeId>> {
         if let Some(view) = self.host_state.leader_view() {
@@ -69,7 +69,8 @@ impl Consensus {
         sets.find(|set| !set.iter().eq(voters)).map(|set| set.iter().copied().collect())
     }
 
-    /// Whether this node has, or gets within a short timeout, every entry that was committed before this call.
+    /// Whether this node has, or gets within a short timeout, every entry that was committed before this
+    /// call.
     pub async fn is_current(&self) -> bool {
         let Some(leader) = self.view().leader else { return false };
         let Some(read) = self.read_index(Some(leader)).await else { return false };

@@ -1,8 +1,8 @@
 //! The Raft side of replica placement: adds and drops a node's copy of a shard.
 //!
-//! Every node keeps a vote and a log for every shard. A node that is not a member of the Raft group is sent a metadata-only snapshot, which
-//! replaces its data. Before it becomes a member again, it is sent a full snapshot. Both come from a leader and have a log index, so the
-//! later one wins.
+//! Every node keeps a vote and a log for every shard. A node that is not a member of the Raft group is sent a
+//! metadata-only snapshot, which replaces its data. Before it becomes a member again, it is sent a full
+//! snapshot. Both come from a leader and have a log index, so the later one wins.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -88,7 +88,8 @@ impl Consensus {
         }
     }
 
-    /// Checks that a non-hosting node is alive. During a slow command it sends no keepalives, but its Raft side still responds (R20).
+    /// Checks that a non-hosting node is alive. During a slow command it sends no keepalives, but its Raft
+    /// side still responds (R20).
     pub async fn ping_non_hosting(&self, id: NodeId) {
         if self.copy_status_of(id).await.is_some() {
             self.host_state.note_non_hosting(id);
@@ -101,8 +102,8 @@ impl Consensus {
         self.raft.metrics().borrow_watched().membership_config.log_id().map_or(0, |id| id.index)
     }
 
-    /// Sends a copy of the shard to a non-member that has none, or makes it drop the copy that it has. Returns false if the node has voted
-    /// in a later term.
+    /// Sends a copy of the shard to a non-member that has none, or makes it drop the copy that it has.
+    /// Returns false if the node has voted in a later term.
     pub async fn change_copy(&self, id: NodeId, has: CopyStatus) -> io::Result<bool> {
         let (vote, mut meta) = loop {
             let now = self.raft.metrics().borrow_watched().clone();
@@ -114,7 +115,8 @@ impl Consensus {
             {
                 return Err(io::Error::other(NOT_LEADING));
             }
-            // Right after a restart, the commit index may be behind the membership that the snapshot would name.
+            // Right after a restart, the commit index may be behind the membership that the snapshot would
+            // name.
             let is_behind = now.local_committed < *members[1].log_id();
             if is_behind || now.local_committed.is_none_or(|last| last.index <= has.committed) {
                 self.raise_level(self.level()).await;

@@ -1,7 +1,8 @@
 //! Implements openraft's state machine, which only queues committed entries for the replica to apply.
 //!
-//! So what openraft calls "applied" means "queued". The queue keeps the order, and reads and snapshots wait in the replica until an entry
-//! is really applied. An apply that takes seconds therefore delays neither heartbeats nor votes (R20).
+//! So what openraft calls "applied" means "queued". The queue keeps the order, and reads and snapshots wait
+//! in the replica until an entry is really applied. An apply that takes seconds therefore delays neither
+//! heartbeats nor votes (R20).
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -183,7 +184,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((self.applied, self.membership.lock().expect("not poisoned").clone()))
     }
 
-    /// The stream has only [outlines](super::entry_outlines) of some entries. The last one ends the range to apply.
+    /// The stream has only [outlines](super::entry_outlines) of some entries. The last one ends the range to
+    /// apply.
     async fn apply<S>(&mut self, mut outlines: S) -> io::Result<()>
     where
         S: futures_util::Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
@@ -207,8 +209,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         SnapshotRequester(self.events.clone())
     }
 
-    /// The file is already verified and durable. The replica loads it asynchronously, before any later entry. Waiting for that here would
-    /// stop openraft from voting and appending.
+    /// The file is already verified and durable. The replica loads it asynchronously, before any later entry.
+    /// Waiting for that here would stop openraft from voting and appending.
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<()> {
         let file = self.snapshots.publish(meta, file).await?;
         self.events.tx.send(Event::InstallSnapshot(meta.clone(), file)).map_err(|_| stopped())?;

@@ -1,6 +1,8 @@
-//! The length of this node's lease promise, stored so that a restart with shorter timeouts does not break it (R3).
+//! The length of this node's lease promise, stored so that a restart with shorter timeouts does not break it
+//! (R3).
 //!
-//! The file has a number of milliseconds and its checksum. It exists only on a node that has promised more than the default timing does.
+//! The file has a number of milliseconds and its checksum. It exists only on a node that has promised more
+//! than the default timing does.
 
 use std::io;
 use std::path::Path;
@@ -34,7 +36,8 @@ pub(super) fn renew(env: &Env, dir: &Path, timing: &Timing) -> io::Result<Instan
             // Until then, another restart must find the longer promise.
             clock::sleep_until(earlier_end).await;
             if let Err(error) = replace_file(&env, &path, encode(own_ms).into()) {
-                tracing::warn!(%error, "cannot update the file {FILE}: the next start waits as long as this one");
+                tracing::warn!(%error, "cannot update the file {FILE}: the next start waits as long as this \
+                     one");
             }
         });
     }

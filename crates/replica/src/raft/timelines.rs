@@ -30,9 +30,11 @@ use crate::types::{Member, NodeId, Vote, term_of};
 const LEVEL_ENTRIES_MAX: usize = 1024;
 const LEVEL_BYTES_MAX: usize = 4 << 20;
 
-/// The cluster version at the end of a log, which a node without a leader has not applied. The oldest version if the log has no batch.
+/// The cluster version at the end of a log, which a node without a leader has not applied. The oldest version
+/// if the log has no batch.
 ///
-/// The last batch may have an older one, because a leader that has restarted proposes with the version that it has replayed so far.
+/// The last batch may have an older one, because a leader that has restarted proposes with the version that
+/// it has replayed so far.
 pub(crate) fn logged_level(log: &Log, shard: ShardId) -> u16 {
     let last = log.state(shard).last.map_or(0, |(index, _)| index);
     let read = |index: u64| log.read(shard, index..index + 1, 1).ok()?.pop();
@@ -42,7 +44,8 @@ pub(crate) fn logged_level(log: &Log, shard: ShardId) -> u16 {
     }))
 }
 
-/// The highest cluster version of these entries, which come with their sizes. It reads no more of them than it needs or can afford.
+/// The highest cluster version of these entries, which come with their sizes. It reads no more of them than
+/// it needs or can afford.
 fn highest_level(entries: impl Iterator<Item = (Option<u16>, usize)>) -> u16 {
     let (mut highest, mut bytes_read) = (level::OLDEST, 0);
     for (found, bytes) in entries {
@@ -86,7 +89,8 @@ impl TimelineClient {
         String::from_utf8_lossy(&file).lines().map(str::to_owned).chain(identity.timeline().peers).collect()
     }
 
-    /// Announces the timeline of this node, which listens at `own`, to the node at `bus`. Returns that node's report.
+    /// Announces the timeline of this node, which listens at `own`, to the node at `bus`. Returns that node's
+    /// report.
     pub async fn announce(&self, own: &str, bus: &str, limit: Duration) -> io::Result<NodeReport> {
         let (cluster, request) = (self.0.identity.cluster(), self.announcement(own));
         // The handshake shows which request the node understands.
@@ -201,12 +205,14 @@ impl Consensus {
         )
     }
 
-    /// Causes an election in a term above `term`, as a heartbeat from a leader of that term would. No entry is lost.
+    /// Causes an election in a term above `term`, as a heartbeat from a leader of that term would. No entry
+    /// is lost.
     pub async fn skip_to_term(&self, term: u64) {
         skip_to_term(&self.raft, term).await;
     }
 
-    /// Starts the timeline `term` from this node's log, with these voters. All other members remain as learners.
+    /// Starts the timeline `term` from this node's log, with these voters. All other members remain as
+    /// learners.
     ///
     /// # Errors
     /// If this node has promised a later takeover, or on an I/O error.
@@ -230,8 +236,8 @@ impl Consensus {
             .await
     }
 
-    /// Moves this running node to a later timeline. Returns false if it is fenced instead, and must restart and rewind: it has entries that
-    /// the timeline lacks, or it may be leading.
+    /// Moves this running node to a later timeline. Returns false if it is fenced instead, and must restart
+    /// and rewind: it has entries that the timeline lacks, or it may be leading.
     pub async fn follow_timeline(&self, later: &Timeline) -> io::Result<bool> {
         // No entry of the old timeline may arrive after the comparison.
         self.identity.update_timeline(|own| own.promised = own.promised.max(later.term))?;

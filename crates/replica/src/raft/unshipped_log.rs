@@ -1,7 +1,8 @@
 //! Keeps the log that backups have not shipped yet within reach, wherever the replicas of a shard move.
 //!
 //! - The shipping node announces how far the log is shipped, so that every replica retains the rest.
-//! - A replica that has started from a snapshot lacks the entries before it, and fetches them from another member.
+//! - A replica that has started from a snapshot lacks the entries before it, and fetches them from another
+//!   member.
 //! - The last voter that has these entries keeps its vote until they are shipped, for a limited time.
 
 use std::io;
@@ -26,10 +27,12 @@ use crate::types::NodeId;
 
 /// The first cluster version whose binaries know these requests.
 const SINCE_LEVEL: u16 = 9;
-/// A member that is silent for this long counts as lacking the entries. That may break the chain, so the limit is generous.
+/// A member that is silent for this long counts as lacking the entries. That may break the chain, so the
+/// limit is generous.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// A move waits at most this long for the shipping node. A location that fails must not stop the placement, which also repairs shards.
+/// A move waits at most this long for the shipping node. A location that fails must not stop the placement,
+/// which also repairs shards.
 const MOVE_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// What a node knows of the shipping of one shard.
@@ -108,7 +111,8 @@ impl Consensus {
     pub(crate) async fn digest_from_other_member(&self, index: u64) -> Option<u64> {
         let mut reports = self.ask_about(index, self.other_members(), REQUEST_TIMEOUT);
         while let Some(report) = reports.next().await {
-            // The entry identifies the position too, so a member that has it ends the wait for those that are down.
+            // The entry identifies the position too, so a member that has it ends the wait for those that are
+            // down.
             if let Some((_, report)) = report.filter(|(_, it)| it.digest.is_some() || it.has_entry) {
                 return report.digest;
             }
@@ -116,7 +120,8 @@ impl Consensus {
         None
     }
 
-    /// Committed entries after the one with this index and term, in the format of the log archive. `None` if no other member has them.
+    /// Committed entries after the one with this index and term, in the format of the log archive. `None` if
+    /// no other member has them.
     pub(crate) async fn log_from_other_member(&self, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
         if is_injected(Bug::BackupReadsOneReplica) {
             return Ok(None);
@@ -148,7 +153,8 @@ impl Consensus {
         download.await.map_err(io::Error::other)?
     }
 
-    /// Like [`Self::shipped`]. A node that has just joined or restarted has heard no announcement yet, and asks the voters.
+    /// Like [`Self::shipped`]. A node that has just joined or restarted has heard no announcement yet, and
+    /// asks the voters.
     async fn shipped_as_voters_know(&self) -> Option<u64> {
         if let Some(shipped) = self.shipped() {
             return Some(shipped);
@@ -161,7 +167,8 @@ impl Consensus {
         reports.into_iter().flatten().filter_map(|(_, report)| report.shipped).max()
     }
 
-    /// Whether the leader should wait before it changes the voters to these, because only a voter that would leave has the unshipped log.
+    /// Whether the leader should wait before it changes the voters to these, because only a voter that would
+    /// leave has the unshipped log.
     pub async fn move_waits_for_backups(&self, voters: &[NodeId]) -> bool {
         if is_injected(Bug::MoveDropsUnshippedLog) {
             return false;

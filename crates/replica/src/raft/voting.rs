@@ -1,4 +1,5 @@
-//! Decides whether openraft may see a vote request. A vote must neither break a leader lease (R3) nor lose entries (R6, R8).
+//! Decides whether openraft may see a vote request. A vote must neither break a leader lease (R3) nor lose
+//! entries (R6, R8).
 
 use std::sync::atomic::Ordering;
 
@@ -16,9 +17,10 @@ impl RpcServer {
             return self.deny_vote().await;
         }
 
-        // openraft ends a lease promise only for the leader that has authorized the transfer, and the request does not name it. That leader
-        // led the term before the candidate's. If this node follows a later leader, Raft denies the vote. Otherwise the leader that this
-        // node follows has given up its lease or has been replaced.
+        // openraft ends a lease promise only for the leader that has authorized the transfer, and the request
+        // does not name it. That leader led the term before the candidate's. If this node follows a later
+        // leader, Raft denies the vote. Otherwise the leader that this node follows has given up its lease or
+        // has been replaced.
         if is_transfer {
             request.leadership_transfer_from = self.own_vote().await.ok();
         }
@@ -44,7 +46,8 @@ impl RpcServer {
         self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|e| e.to_string())
     }
 
-    /// Whether this node may vote for the candidate, as far as openraft cannot know: after a restart, a loss of entries or a takeover.
+    /// Whether this node may vote for the candidate, as far as openraft cannot know: after a restart, a loss
+    /// of entries or a takeover.
     fn may_vote(&self, request: &VoteRequest<TypeConfig>, is_transfer: bool) -> bool {
         let is_free =
             || is_transfer || Instant::now() >= self.votes_from || self.is_only_voter.load(Ordering::Relaxed);

@@ -15,7 +15,8 @@ impl WitnessMetadata {
         *self.0.lock().expect("not poisoned") = (first.index(), first.shard_metadata());
     }
 
-    /// Responds to a witness that has the metadata as of index `known`. This node has applied at least `applied`.
+    /// Responds to a witness that has the metadata as of index `known`. This node has applied at least
+    /// `applied`.
     pub(crate) fn respond(&self, known: u64, applied: u64, level: u16) -> Response {
         let (changed, outline) = &*self.0.lock().expect("not poisoned");
         Response::Metadata(

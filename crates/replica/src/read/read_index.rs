@@ -1,7 +1,7 @@
 //! Linearizable reads by read index, for connections without pending writes (R4).
 //!
-//! Reads that arrive while a read index request is in flight share the next request. They execute in arrival order as soon as this node has
-//! applied the returned index.
+//! Reads that arrive while a read index request is in flight share the next request. They execute in arrival
+//! order as soon as this node has applied the returned index.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -117,7 +117,8 @@ impl ReadQueue {
         Self { freshness, ..Self::default() }
     }
 
-    /// Issues an empty read if none has completed within `every`, so that an idle node knows whether it could serve reads.
+    /// Issues an empty read if none has completed within `every`, so that an idle node knows whether it could
+    /// serve reads.
     pub(crate) fn probe_if_idle(&mut self, every: Duration) {
         if self.batches.is_empty() && self.freshness.age().is_none_or(|age| age >= every) {
             self.local(0, Box::new(|_, _| ()));
@@ -134,8 +135,9 @@ impl ReadQueue {
         }
     }
 
-    /// Removes the reads that match `is_turned_away` from `first`, the oldest batch, together with everything else that their clients have
-    /// queued. A script or a transaction at the front of `first` is removed in the same way.
+    /// Removes the reads that match `is_turned_away` from `first`, the oldest batch, together with everything
+    /// else that their clients have queued. A script or a transaction at the front of `first` is removed in
+    /// the same way.
     pub(crate) fn take_rerouted(
         &mut self,
         first: &mut ReadBatch,
@@ -239,7 +241,8 @@ impl ReadQueue {
         self.open_batch().items.push_back(Read::Local(client, f));
     }
 
-    /// Starts a read index request if a batch needs one, and returns the request's ID. `applied` is the applied index.
+    /// Starts a read index request if a batch needs one, and returns the request's ID. `applied` is the
+    /// applied index.
     pub(crate) fn start_request(&mut self, applied: u64) -> Option<u64> {
         if self.batches.iter().filter(|c| matches!(c.state, State::Requested(_))).count() >= IN_FLIGHT_MAX {
             return None;
@@ -261,7 +264,8 @@ impl ReadQueue {
         self.batches.iter().any(|chunk| chunk.state == State::Requested(number))
     }
 
-    /// Handles the response to a request. With `None` the request is retried. Responses to cancelled requests are ignored.
+    /// Handles the response to a request. With `None` the request is retried. Responses to cancelled requests
+    /// are ignored.
     pub(crate) fn on_response(&mut self, number: u64, answer: Option<ReadIndex>) {
         if let Some(chunk) = self.batches.iter_mut().find(|c| c.state == State::Requested(number)) {
             if answer.is_some() {
@@ -293,8 +297,8 @@ impl ReadQueue {
         matches!(self.batches.front().map(|c| c.state), Some(State::Ready(index, _)) if index <= applied)
     }
 
-    /// Makes the oldest batch wait for one more entry, if it is ready and has not done so before. Returns whether it waits. Its read index
-    /// stays valid.
+    /// Makes the oldest batch wait for one more entry, if it is ready and has not done so before. Returns
+    /// whether it waits. Its read index stays valid.
     pub(crate) fn yield_to_next_entry(&mut self, applied: u64) -> bool {
         let Some(chunk) = self.batches.front_mut() else { return false };
         match chunk.state {
@@ -307,7 +311,8 @@ impl ReadQueue {
         }
     }
 
-    /// Puts back a partly executed batch for the next event loop iteration. Its read index is already applied.
+    /// Puts back a partly executed batch for the next event loop iteration. Its read index is already
+    /// applied.
     pub(crate) fn resume_later(&mut self, mut chunk: ReadBatch, now_ms: u64) {
         chunk.state = State::Ready(0, now_ms);
         self.batches.push_front(chunk);
@@ -318,9 +323,10 @@ impl ReadQueue {
         self.batches.iter().map(|c| c.lines.len() + c.payload_bytes).sum()
     }
 
-    /// Puts back a batch that could not be executed yet. It keeps its position and gets a new read index, because the old response may have
-    /// come from a leader whose clock was ahead. The request waits until an entry after `applied` is applied; before that the response
-    /// would be the same, and retrying would be a busy loop.
+    /// Puts back a batch that could not be executed yet. It keeps its position and gets a new read index,
+    /// because the old response may have come from a leader whose clock was ahead. The request waits until an
+    /// entry after `applied` is applied; before that the response would be the same, and retrying would be a
+    /// busy loop.
     pub(crate) fn retry_after(&mut self, mut chunk: ReadBatch, applied: u64) {
         chunk.state = State::After(applied);
         self.batches.push_front(chunk);

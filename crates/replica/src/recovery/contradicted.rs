@@ -1,6 +1,7 @@
 //! The start of a node whose history contradicts that of its cluster (R5).
 //!
-//! The node lists the writes that only it has, informs the other members, and exits. It changes neither its log nor its snapshots.
+//! The node lists the writes that only it has, informs the other members, and exits. It changes neither its
+//! log nor its snapshots.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,7 +32,8 @@ pub struct RefusedStart {
     pub is_removed: bool,
 }
 
-/// Returns `None` unless the data directory has stored a contradiction. `hints` are further bus addresses of members. Blocks.
+/// Returns `None` unless the data directory has stored a contradiction. `hints` are further bus addresses of
+/// members. Blocks.
 pub async fn refuse_start(
     env: &Env,
     identity: &Arc<Identity>,

@@ -1,4 +1,5 @@
-//! The start of a node whose disk is full. Only a running node frees its disk, and a start needs a new log segment.
+//! The start of a node whose disk is full. Only a running node frees its disk, and a start needs a new log
+//! segment.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,8 @@ const SEGMENT_BYTES_MIN: u64 = 1 << 20;
 /// The free space must hold this many segments: the current one, the next one, and one for the control files.
 const SEGMENTS_NEEDED: u64 = 3;
 
-/// Makes room for a start, and returns the segment size for this run: `segment_bytes`, or less if that does not fit.
+/// Makes room for a start, and returns the segment size for this run: `segment_bytes`, or less if that does
+/// not fit.
 ///
 /// The caller has locked the data directory.
 pub async fn make_room(env: &Env, dir: &Path, segment_bytes: u64) -> io::Result<u64> {

@@ -1,6 +1,8 @@
-//! Decides whether a recovered or restored cluster replaces the one that its data comes from, or is a separate database (R194, R197).
+//! Decides whether a recovered or restored cluster replaces the one that its data comes from, or is a
+//! separate database (R194, R197).
 //!
-//! A replacement fences the nodes of its predecessor. People also recover copies in order to inspect them, which must stop no node.
+//! A replacement fences the nodes of its predecessor. People also recover copies in order to inspect them,
+//! which must stop no node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -57,7 +59,8 @@ impl Succession {
 
 fn refusal(why: &str) -> io::Error {
     io::Error::other(format!(
-        "{why}. Add --separate to make this directory a separate database, or --replace to stop that cluster and lose its later writes"
+        "{why}. Add --separate to make this directory a separate database, or --replace to stop that cluster \
+         and lose its later writes"
     ))
 }
 
@@ -68,13 +71,15 @@ impl Predecessor {
         Self { keeps_running: true, ..Self::default() }
     }
 
-    /// The cluster with this secret. Its nodes are fenced when they find a node of the new cluster at a member's address.
+    /// The cluster with this secret. Its nodes are fenced when they find a node of the new cluster at a
+    /// member's address.
     #[must_use]
     pub fn with_secret(secret: Secret) -> Self {
         Self { secret: Some(secret), clusters: vec![ANY_CLUSTER], ..Self::default() }
     }
 
-    /// Names the backup chain that is restored. If a separate database has written it, nothing else identifies that cluster.
+    /// Names the backup chain that is restored. If a separate database has written it, nothing else
+    /// identifies that cluster.
     #[must_use]
     pub fn with_chain(self, chain: &str) -> Self {
         Self { chain: u64::from_str_radix(chain, 16).ok(), ..self }
@@ -90,13 +95,15 @@ impl Predecessor {
         Ok(this)
     }
 
-    /// Adds the cluster that has created the restored data, if only a secret names the predecessor. Its replacements know that ID too.
+    /// Adds the cluster that has created the restored data, if only a secret names the predecessor. Its
+    /// replacements know that ID too.
     pub(super) fn with_origin_of(mut self, state: &Keyspace) -> Self {
         if let Some(id) = state.cluster_id().filter(|_| self.clusters == [ANY_CLUSTER]) {
             self.clusters.push(u128::from_le_bytes(id) as u64);
         }
         if let Some(chain) = self.chain {
-            // This inverts `Identity::backup_cluster`. The timeline is the first one, or that of the last term. The wrong ID matches no cluster.
+            // This inverts `Identity::backup_cluster`. The timeline is the first one, or that of the last
+            // term. The wrong ID matches no cluster.
             let timelines = [0, state.term() - state.term() % TERMS_PER_NODE];
             self.clusters.extend(timelines.map(|term| chain ^ term.reverse_bits()));
         }
@@ -117,7 +124,8 @@ impl Predecessor {
 
     /// Asks the members that a data directory lists whether their cluster still works. Changes nothing.
     ///
-    /// This command has no certificate, so it gets no answers under TLS. The node asks again at its first start.
+    /// This command has no certificate, so it gets no answers under TLS. The node asks again at its first
+    /// start.
     ///
     /// # Errors
     /// If this is a member's own directory, and its cluster serves or has a later timeline.

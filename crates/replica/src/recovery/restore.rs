@@ -47,8 +47,8 @@ pub(crate) fn unused_node_id(state: &Keyspace) -> NodeId {
     (1..).find(|id| !used.contains(id)).expect("the range is unbounded")
 }
 
-/// Turns an empty directory into the data directory of the only member of a new cluster that starts with `state`. The identity file is
-/// written last, so no node can start on an incomplete restore.
+/// Turns an empty directory into the data directory of the only member of a new cluster that starts with
+/// `state`. The identity file is written last, so no node can start on an incomplete restore.
 ///
 /// # Errors
 /// If the directory is not empty, or on an I/O error.

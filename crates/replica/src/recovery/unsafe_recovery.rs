@@ -1,22 +1,25 @@
-//! Unsafe recovery (`quorate recover`): forces a new cluster from the data directory of a stopped node, after a majority of the voters is
-//! permanently lost (R8). [`inspect`] only inspects the directory. [`accept_loss`] makes it the only voter of a new cluster.
+//! Unsafe recovery (`quorate recover`): forces a new cluster from the data directory of a stopped node, after
+//! a majority of the voters is permanently lost (R8). [`inspect`] only inspects the directory.
+//! [`accept_loss`] makes it the only voter of a new cluster.
 //!
 //! # Why the new cluster cannot mix with the old one
 //!
-//! Raft would never allow the forced membership: the old members may have elected a leader and committed entries that this directory lacks.
-//! So the directory first gets a new cluster ID, durably, and only then is its log changed. From that point both sides reject every
-//! connection between it and an old member, so neither can elect, replicate to or truncate the other. After a crash at any step, the
-//! directory is either unchanged or belongs to its own cluster, in which it cannot lead yet. Running the recovery again completes it.
+//! Raft would never allow the forced membership: the old members may have elected a leader and committed
+//! entries that this directory lacks. So the directory first gets a new cluster ID, durably, and only then is
+//! its log changed. From that point both sides reject every connection between it and an old member, so
+//! neither can elect, replicate to or truncate the other. After a crash at any step, the directory is either
+//! unchanged or belongs to its own cluster, in which it cannot lead yet. Running the recovery again completes
+//! it.
 //!
-//! The new membership is the last log entry, in a term above any that the directory has seen, and the node votes for itself in that term.
-//! When the node starts, it is the only voter, becomes leader and commits its whole log. That includes entries that the old cluster never
-//! acknowledged.
+//! The new membership is the last log entry, in a term above any that the directory has seen, and the node
+//! votes for itself in that term. When the node starts, it is the only voter, becomes leader and commits its
+//! whole log. That includes entries that the old cluster never acknowledged.
 //!
 //! # Several shards
 //!
-//! The shards' logs end at different times. Each is truncated before its first entry that depends on an entry missing from another shard
-//! ([`ConsistentCut`]), and gets the forced membership. The node then commits or aborts the transactions that still have locks, as after any
-//! restart.
+//! The shards' logs end at different times. Each is truncated before its first entry that depends on an entry
+//! missing from another shard ([`ConsistentCut`]), and gets the forced membership. The node then commits or
+//! aborts the transactions that still have locks, as after any restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -83,8 +86,8 @@ pub struct Inspection {
     pub vote: Option<(u64, NodeId)>,
     /// Term and index of the last entry, in the log or covered by the snapshot.
     pub last: (u64, u64),
-    /// The last index that later writes prove to be durable. Entries above it are present too, but only a clean shutdown could have proved
-    /// them durable.
+    /// The last index that later writes prove to be durable. Entries above it are present too, but only a
+    /// clean shutdown could have proved them durable.
     pub durable: Option<u64>,
     /// The last entry that the newest snapshot covers.
     pub snapshot: Option<u64>,
@@ -160,7 +163,8 @@ pub struct PartialTransaction {
     pub keys: Vec<Vec<u8>>,
 }
 
-/// Computes what [`accept_loss`] keeps of each shard. With several shards, this loads all data into memory. Blocks, and changes nothing.
+/// Computes what [`accept_loss`] keeps of each shard. With several shards, this loads all data into memory.
+/// Blocks, and changes nothing.
 ///
 /// # Errors
 /// If a log does not reach back to a snapshot or to `point`, or if a slot belongs to no shard or to two.
@@ -250,12 +254,14 @@ pub fn inspect(env: &Env, dir: &Path) -> io::Result<Inspection> {
     })
 }
 
-/// Makes this directory's node the only voter of a new cluster, with the data in the directory. Later writes on other nodes are lost, and a
-/// damaged log is truncated at the damage. With `point`, everything from that point on is discarded too. The caller must have locked the
-/// directory. It is safe to interrupt and repeat this.
+/// Makes this directory's node the only voter of a new cluster, with the data in the directory. Later writes
+/// on other nodes are lost, and a damaged log is truncated at the damage. With `point`, everything from that
+/// point on is discarded too. The caller must have locked the directory. It is safe to interrupt and repeat
+/// this.
 ///
 /// # Errors
-/// As for [`inspect`] and [`Predecessor::find`], or if a log does not reach back to a snapshot, to its beginning, or to `point`.
+/// As for [`inspect`] and [`Predecessor::find`], or if a log does not reach back to a snapshot, to its
+/// beginning, or to `point`.
 pub async fn accept_loss(env: &Env, dir: &Path, point: Option<RecoveryPoint>) -> io::Result<NewCluster> {
     accept_loss_replacing(env, dir, point, Predecessor::find(env, dir).await?.predecessor()).await
 }
@@ -327,7 +333,8 @@ fn next_fork_term(env: &Env, dir: &Path, mut used: u64, id: NodeId) -> io::Resul
     Ok(fork_term(used, wall_ms(), id, logged_level(&log, SHARD)))
 }
 
-/// Copies the files if the recovery drops entries, and saves the writes behind the damage of a single log (R196).
+/// Copies the files if the recovery drops entries, and saves the writes behind the damage of a single log
+/// (R196).
 async fn keep_dropped(
     env: &Env,
     dir: &Path,
@@ -349,8 +356,9 @@ async fn keep_dropped(
     let copy = DroppedData::of(env, dir, origin, 1)?;
     if !copy.copy_files().await? {
         let text = format!(
-            "{} needs twice the size of its log and snapshots free, for a copy of what the recovery drops. Free space, or run `quorate \
-             restore` from it into a directory on another disk; nothing was changed",
+            "{} needs twice the size of its log and snapshots free, for a copy of what the recovery drops. \
+             Free space, or run `quorate restore` from it into a directory on another disk; nothing was \
+             changed",
             dir.display()
         );
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
@@ -387,8 +395,8 @@ async fn clear_shard(env: &Env, dir: &Path, log: &Log, shard: ShardId, id: NodeI
     durable(|done| log.truncate(shard, 0, done)).await
 }
 
-/// Appends a membership in which the given node is the only voter. `index` is the last index, and `term` that of the new timeline.
-/// Returns the term and index of the new entry.
+/// Appends a membership in which the given node is the only voter. `index` is the last index, and `term` that
+/// of the new timeline. Returns the term and index of the new entry.
 pub(crate) async fn append_only_voter(
     log: &Log,
     shard: ShardId,
@@ -464,8 +472,8 @@ impl ShardData {
         if state.purged.is_some_and(|(purged, _)| covered.is_none_or(|(_, index)| index < purged)) {
             return Err(refused(
                 dir,
-                "there is a gap between its newest snapshot and the start of its log, so the earlier state is lost. Use the data \
-                 directory of another node",
+                "there is a gap between its newest snapshot and the start of its log, so the earlier state \
+                 is lost. Use the data directory of another node",
             ));
         }
         let in_log = state.last.map(|(index, term)| (term, index));

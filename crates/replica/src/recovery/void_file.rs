@@ -1,7 +1,7 @@
 //! The lost-writes files of an active-active region that is no member any more (R160).
 //!
-//! A node writes them once for each membership. The file `void-writes-saved` names the last such membership, so that an operator may move or
-//! delete them.
+//! A node writes them once for each membership. The file `void-writes-saved` names the last such membership,
+//! so that an operator may move or delete them.
 
 use std::io;
 use std::path::Path;
@@ -51,7 +51,8 @@ impl<'a> VoidFile<'a> {
         }
     }
 
-    /// Makes the writes so far durable under a name, if there are any. Further writes go to another file. `subject` ends the name.
+    /// Makes the writes so far durable under a name, if there are any. Further writes go to another file.
+    /// `subject` ends the name.
     ///
     /// # Errors
     /// If the disk fails.

@@ -20,7 +20,8 @@ const POSITION_TIMEOUT: Duration = Duration::from_secs(2);
 impl super::Replica {
     /// What this node knows of an index at which archived files end.
     pub async fn own_position(&self, index: u64) -> OwnPosition {
-        // Only committed entries are archived. So if a node lacks one after it has caught up, that entry has another history.
+        // Only committed entries are archived. So if a node lacks one after it has caught up, that entry has
+        // another history.
         let is_applied = || self.with_keyspace(Keyspace::index) >= index;
         if !is_applied() && timeout(POSITION_TIMEOUT, self.catch_up()).await.is_err() {
             return OwnPosition::Lagging;
@@ -67,8 +68,8 @@ impl Backup {
 
     /// The backup of a cluster with several shards: a snapshot and the entries after it for each.
     ///
-    /// A shard's horizon must be at least its commit index when the last snapshot started. Its entries must reach at least its commit index
-    /// when the last horizon was committed.
+    /// A shard's horizon must be at least its commit index when the last snapshot started. Its entries must
+    /// reach at least its commit index when the last horizon was committed.
     #[must_use]
     pub fn of_several(shards: Vec<(PinnedSnapshot, Vec<u8>)>, horizons: &[u64]) -> Self {
         let row = |((snapshot, tail), horizon): (&(PinnedSnapshot, Vec<u8>), &u64)| bundle::ShardHeader {
@@ -138,7 +139,8 @@ pub(crate) enum Source {
         executor: Rc<dyn Executor>,
         pin: Pin,
     },
-    /// On the shard's leader, because this node does not host the shard. The snapshot is identified by its index.
+    /// On the shard's leader, because this node does not host the shard. The snapshot is identified by its
+    /// index.
     Remote(super::Replica, Rc<u64>),
 }
 
@@ -155,7 +157,8 @@ impl PinnedSnapshot {
         self.last.1
     }
 
-    /// Returns a function that reads the next chunk of the state, or `None` at the end. Each call may read a megabyte from disk.
+    /// Returns a function that reads the next chunk of the state, or `None` at the end. Each call may read a
+    /// megabyte from disk.
     ///
     /// # Errors
     /// If the snapshot is on another node, or cannot be read.

@@ -1,7 +1,9 @@
-//! Compares the full contents of the replicas in the background, and repairs a replica that differs from the majority (R205).
+//! Compares the full contents of the replicas in the background, and repairs a replica that differs from the
+//! majority (R205).
 //!
-//! The leader proposes [`COMPARE_CONTENTS`]. Each replica hashes its contents as of that entry, asks the others for their digests, and
-//! judges only itself. The repair is that of [`crate::raft::divergence`]: the node restarts and copies a snapshot.
+//! The leader proposes [`COMPARE_CONTENTS`]. Each replica hashes its contents as of that entry, asks the
+//! others for their digests, and judges only itself. The repair is that of [`crate::raft::divergence`]: the
+//! node restarts and copies a snapshot.
 
 use std::time::Duration;
 
@@ -25,13 +27,15 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a replica waits for those that are silent or have not started their scan.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
-/// A shard that diverges again this soon after its repair is only reported, so that a recurring fault cannot keep a node restarting.
+/// A shard that diverges again this soon after its repair is only reported, so that a recurring fault cannot
+/// keep a node restarting.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How often and how fast a replica compares its contents.
 #[derive(Clone, Copy, Debug)]
 pub struct ComparisonPace {
-    /// The least pause between two comparisons that this node starts as the leader. With zero, it starts none.
+    /// The least pause between two comparisons that this node starts as the leader. With zero, it starts
+    /// none.
     pub interval: Duration,
     /// The bytes hashed per second.
     pub rate: u64,
@@ -53,7 +57,8 @@ enum Finding {
 }
 
 impl Finding {
-    /// `copies` count towards no majority, because a diverged replica and its copy would outvote the correct one.
+    /// `copies` count towards no majority, because a diverged replica and its copy would outvote the correct
+    /// one.
     fn of(me: NodeId, voters: &[NodeId], digests: &[(NodeId, u128)], copies: &[NodeId]) -> Self {
         let Some((_, own)) = digests.iter().find(|(id, _)| *id == me && digests.len() > 1) else {
             return Self::Incomplete;
@@ -79,7 +84,8 @@ struct Survey {
 }
 
 impl Replica {
-    /// Takes part in the comparisons of this shard, and starts them while it leads. Runs until the node stops.
+    /// Takes part in the comparisons of this shard, and starts them while it leads. Runs until the node
+    /// stops.
     pub async fn compare_contents(self, pace: impl Fn() -> ComparisonPace) {
         let (on_begun, started) = (self.shared.inner.borrow().digests.on_begun.clone(), Instant::now());
         let (mut last, mut scan_time) = (started, Duration::ZERO);
@@ -121,7 +127,8 @@ impl Replica {
         view.members.keys().copied().filter(|id| *id != me && !view.is_witness(*id)).collect()
     }
 
-    /// Drives the scan until it is complete or aborted. It exceeds its rate while old values wait for it, because they take memory.
+    /// Drives the scan until it is complete or aborted. It exceeds its rate while old values wait for it,
+    /// because they take memory.
     async fn scan(&self, point: LogPoint, pace: &impl Fn() -> ComparisonPace) {
         let mut bytes = SLICE_BYTES;
         loop {
@@ -177,7 +184,8 @@ impl Replica {
         };
         if let (Err(why), true) = (repaired, is_new) {
             tracing::error!(
-                "the contents of shard {} at entry {} differ between replicas, and this replica is not replaced: {why}",
+                "the contents of shard {} at entry {} differ between replicas, and this replica is not \
+                 replaced: {why}",
                 shard.number(),
                 point.index
             );
@@ -224,16 +232,18 @@ impl Replica {
         Survey { finding, states, is_other_restarting }
     }
 
-    /// Saves the diverged state, and stops the node for its repair. The error says why the replica stays until the next comparison.
+    /// Saves the diverged state, and stops the node for its repair. The error says why the replica stays
+    /// until the next comparison.
     async fn repair(&self, point: LogPoint, successor: NodeId) -> Result<(), &'static str> {
         let (consensus, integrity) = (self.consensus(), self.consensus().identity().integrity());
         if self.leads() {
-            // A leader would send its snapshots to followers. If the transfer fails, the restart causes an election.
+            // A leader would send its snapshots to followers. If the transfer fails, the restart causes an
+            // election.
             let _failed = consensus.transfer_leadership(successor).await;
         }
         self.save_state_at(point).await?;
-        // Nodes that have diverged in different shards must not stop together. Each announces its restart before it asks the others, so at
-        // most one proceeds.
+        // Nodes that have diverged in different shards must not stop together. Each announces its restart
+        // before it asks the others, so at most one proceeds.
         loop {
             if !integrity.set_restarting(true) {
                 let obstacle = match self.survey(point).await {

@@ -1,4 +1,5 @@
-//! Holds a replica before an entry, and [discards](crate::discard) requests of that entry once all members agree.
+//! Holds a replica before an entry, and [discards](crate::discard) requests of that entry once all members
+//! agree.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,8 +29,8 @@ fn batch_of(entry: &CommittedEntry) -> Option<(&Bytes, u64)> {
 }
 
 impl Replica {
-    /// Takes an entry that an order, a promise or the barrier concerns. Returns it if it is to be applied as it is, and `None` if it was
-    /// applied without some requests.
+    /// Takes an entry that an order, a promise or the barrier concerns. Returns it if it is to be applied as
+    /// it is, and `None` if it was applied without some requests.
     ///
     /// # Errors
     /// [`Diverged`](crate::Diverged), if the node must restart to copy the state of another member.
@@ -72,7 +73,8 @@ impl Replica {
         };
         if was_applied == Some(true) {
             tracing::warn!(
-                "this node has applied {} before, and may have acknowledged it: it discards nothing, and applies it again. See {RUNBOOK}",
+                "this node has applied {} before, and may have acknowledged it: it discards nothing, and \
+                 applies it again. See {RUNBOOK}",
                 self.name_of(index)
             );
             return Ok(None);
@@ -88,13 +90,15 @@ impl Replica {
         Ok(Some(hold))
     }
 
-    /// Combines the orders for the entry with this index and seed. Also returns whether one of them accepts a loss.
+    /// Combines the orders for the entry with this index and seed. Also returns whether one of them accepts a
+    /// loss.
     fn read_orders(&self, index: u64, seed: Option<u64>) -> (Hold, bool) {
         let (mut hold, mut accepts_loss) = (Hold::default(), false);
         for order in self.consensus().discards().orders.iter().filter(|order| order.id.index == index) {
             if !seed.is_some_and(|seed| order.id.belongs_to(seed)) {
                 tracing::warn!(
-                    "{} has no request {}: the ID in discard-requests is mistyped or belongs to another cluster, and is ignored",
+                    "{} has no request {}: the ID in discard-requests is mistyped or belongs to another \
+                     cluster, and is ignored",
                     self.name_of(index),
                     order.id
                 );
@@ -146,7 +150,8 @@ impl Replica {
         }
     }
 
-    /// Applies an entry without the requests at `places`. Nothing depends on the result until its snapshot is durable.
+    /// Applies an entry without the requests at `places`. Nothing depends on the result until its snapshot is
+    /// durable.
     async fn discard(&self, entry: CommittedEntry, places: Vec<Place>) -> io::Result<()> {
         let (consensus, index) = (self.consensus(), entry.index);
         let (discards, shard) = (consensus.discards(), consensus.shard().number());
@@ -169,7 +174,8 @@ impl Replica {
         discards.complete(index, places)?;
         tracing::warn!("this node has discarded request {ids}, and saved it in {}", path.display());
 
-        // A leader reports the barrier when it connects. Witnesses and new members have not been asked, and learn of it in this way.
+        // A leader reports the barrier when it connects. Witnesses and new members have not been asked, and
+        // learn of it in this way.
         for id in consensus.peers.ids() {
             consensus.peers.close_replication(id);
         }
@@ -184,7 +190,8 @@ impl Replica {
         }));
         let Some(ReducedEntry { payload, mut removed }) = without_elements(payload, &positions) else {
             return Err(io::Error::other(format!(
-                "discard-requests names an internal request of {}, which cannot be discarded. Nothing was changed: remove it. See {RUNBOOK}",
+                "discard-requests names an internal request of {}, which cannot be discarded. Nothing was \
+                 changed: remove it. See {RUNBOOK}",
                 self.name_of(entry.index)
             )));
         };
@@ -196,8 +203,8 @@ impl Replica {
         applied.map(|_pause| removed)
     }
 
-    /// Writes a snapshot of the current state while the event loop does not run. openraft cannot request one, because its request would
-    /// queue behind the entries that wait.
+    /// Writes a snapshot of the current state while the event loop does not run. openraft cannot request one,
+    /// because its request would queue behind the entries that wait.
     async fn save_state(&self) -> io::Result<()> {
         self.finish_snapshot_in_progress().await;
 

@@ -1,4 +1,5 @@
-//! Keeps a replica within its disk: estimates the size of the next snapshot, retries one that has failed, and frees space without one.
+//! Keeps a replica within its disk: estimates the size of the next snapshot, retries one that has failed, and
+//! frees space without one.
 
 #![expect(clippy::disallowed_methods, reason = "the sizes decide only about this node's files (R204)")]
 
@@ -63,7 +64,8 @@ impl Inner {
         self.disk_use.failure = Some(Failure { why, at: Instant::now(), delay, free, estimate });
     }
 
-    /// Whether a snapshot has a chance to fit. The estimate may be too high, and a failed attempt does no harm.
+    /// Whether a snapshot has a chance to fit. The estimate may be too high, and a failed attempt does no
+    /// harm.
     pub(super) fn may_try_snapshot(&self, disk: DiskVerdict) -> bool {
         let estimate = self.estimate_snapshot(disk);
         let has_improved = |failure: &Failure| {
@@ -75,7 +77,8 @@ impl Inner {
             && self.disk_use.failure.as_ref().is_none_or(is_due)
     }
 
-    /// An upper bound of the size of the next snapshot. It is lowered to the size of the keys, unless the disk has much more room.
+    /// An upper bound of the size of the next snapshot. It is lowered to the size of the keys, unless the
+    /// disk has much more room.
     fn estimate_snapshot(&self, disk: DiskVerdict) -> u64 {
         let at_most = self.growth.last_snapshot_bytes.saturating_add(self.growth.unsaved.added_bytes);
         match self.non_hosting {
@@ -137,7 +140,8 @@ impl Replica {
         }
         let log = consensus.log.state(consensus.shard());
         let has_covered_log = log.purged.map_or(0, |(index, _)| index) < inner.growth.covered;
-        // The purge after a snapshot may have been cut off by a restart, or limited for backups or a standby region.
+        // The purge after a snapshot may have been cut off by a restart, or limited for backups or a standby
+        // region.
         let unsaved_bytes = inner.growth.total - inner.growth.at_snapshot;
         let is_too_long = log.bytes / 2 > unsaved_bytes.saturating_add(inner.tail_bytes()).max(1 << 20);
         if has_covered_log && (is_too_long || disk.pressure > DiskPressure::None) {

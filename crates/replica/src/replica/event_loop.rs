@@ -1,4 +1,5 @@
-//! The replica's event loop: handles Raft events, sends batches and read index requests, and runs periodic and background work.
+//! The replica's event loop: handles Raft events, sends batches and read index requests, and runs periodic
+//! and background work.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,7 +29,8 @@ use crate::write::outbox::{Stamp, Target};
 
 /// How many deleted keys and values are freed per slice of background work.
 const GARBAGE_SLICE: usize = 500;
-/// Background work runs when the event loop is idle, and gets at least one part in this many (25 %) under load.
+/// Background work runs when the event loop is idle, and gets at least one part in this many (25 %) under
+/// load.
 const BACKGROUND_SHARE_DIVISOR: u32 = 4;
 /// The interval of the periodic sweep, which checks timeouts and key expiry.
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -131,8 +133,8 @@ impl EventLoop {
         }
     }
 
-    /// Runs one slice of background work if the loop is idle, for example during a disk write, or if that work is behind its share.
-    /// `logged` is the log's total growth at the start of this iteration.
+    /// Runs one slice of background work if the loop is idle, for example during a disk write, or if that
+    /// work is behind its share. `logged` is the log's total growth at the start of this iteration.
     fn run_background_work(&mut self, is_idle: bool, logged: u64) {
         let began = Instant::now();
         if !is_idle && began < self.background_due {
@@ -148,7 +150,8 @@ impl EventLoop {
         self.background_due = ended + (ended - began) * (BACKGROUND_SHARE_DIVISOR - 1);
     }
 
-    /// Lets the sessions flush their replies, and waits for their next commands as long as adaptive batching advises.
+    /// Lets the sessions flush their replies, and waits for their next commands as long as adaptive batching
+    /// advises.
     async fn wait_for_clients(&mut self) {
         let shared = self.replica.shared.clone();
         let gathered = || shared.inner.borrow().outbox.open_len();
@@ -158,7 +161,8 @@ impl EventLoop {
         }
     }
 
-    /// Takes the pending events, so that one iteration handles them all, and executes whatever is ready. Returns false if Raft has stopped.
+    /// Takes the pending events, so that one iteration handles them all, and executes whatever is ready.
+    /// Returns false if Raft has stopped.
     async fn drain(&mut self, first: Option<Event>) -> io::Result<bool> {
         let replica = &self.replica;
         let mut work = Vec::new();
@@ -261,7 +265,8 @@ impl Replica {
         }
     }
 
-    /// Applies entries and executes reads. Runs on the executor. Returns the remaining entries, and the pause that must precede them.
+    /// Applies entries and executes reads. Runs on the executor. Returns the remaining entries, and the pause
+    /// that must precede them.
     fn apply_and_read(
         &self,
         mut entries: VecDeque<CommittedEntry>,
@@ -306,7 +311,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Delivers a message published on another node. Uses the executor if matching the subscribers may be slow.
+    /// Delivers a message published on another node. Uses the executor if matching the subscribers may be
+    /// slow.
     async fn published(&self, publication: Publication, held: InboxPermit) {
         let (takes_time, executor) = {
             let inner = self.shared.inner.borrow();
@@ -337,7 +343,8 @@ impl Replica {
                 if inner.identity.is_shard_zero() {
                     tracing::warn!(
                         ms = late.as_millis() as u64,
-                        "this node stalled: a command took a long time, or the host gave the process no CPU time"
+                        "this node stalled: a command took a long time, or the host gave the process no CPU \
+                         time"
                     );
                 }
                 // Silence during the stall says nothing about the other nodes.
@@ -353,8 +360,9 @@ impl Replica {
         }
     }
 
-    /// When the next iteration is due without an event. A retry that cannot be sent yet is left out: it waits for a leader or a connection,
-    /// which arrive as events, and an expired timer would cause a busy loop until then.
+    /// When the next iteration is due without an event. A retry that cannot be sent yet is left out: it waits
+    /// for a leader or a connection, which arrive as events, and an expired timer would cause a busy loop
+    /// until then.
     fn next_timer(&self) -> Instant {
         let inner = self.shared.inner.borrow();
         let resend = inner.outbox.resend_at().filter(|_| self.can_send(&inner));
@@ -396,8 +404,8 @@ impl Replica {
         }
     }
 
-    /// The second half of an iteration: acts on the events that were handled. If it `sweeps`, it needs the keyspace lock. Returns false
-    /// if it leaves the outbox to [`Self::send_large`].
+    /// The second half of an iteration: acts on the events that were handled. If it `sweeps`, it needs the
+    /// keyspace lock. Returns false if it leaves the outbox to [`Self::send_large`].
     fn finish_iteration(&self, sweeps: bool) -> bool {
         let mut inner = self.shared.inner.borrow_mut();
         let queued = inner.outbox.bytes() + inner.reads.bytes();
@@ -429,7 +437,8 @@ impl Replica {
         self.send(&self.shared.inner.borrow(), batches);
     }
 
-    /// Fetches the data that is ready for blocked commands, and proposes to unblock those that have timed out.
+    /// Fetches the data that is ready for blocked commands, and proposes to unblock those that have timed
+    /// out.
     fn service_blocked_clients(&self, inner: &mut Inner) {
         for (waiter, release) in self.shared.released.take() {
             inner.blocked.release(waiter, release);
@@ -460,8 +469,8 @@ impl Replica {
         self.shared.consensus.proposer.memory_short.store(is_short, Ordering::Relaxed);
     }
 
-    /// Takes the shared keys of an active-active region that the leader wants to evict. Each must come back through
-    /// [`Self::decide_evictions`].
+    /// Takes the shared keys of an active-active region that the leader wants to evict. Each must come back
+    /// through [`Self::decide_evictions`].
     #[must_use]
     pub fn eviction_candidates(&self) -> Vec<Victim> {
         self.shared.inner.borrow_mut().evictor.take_candidates()
@@ -474,8 +483,9 @@ impl Replica {
         self.shared.wakeup.notify_one();
     }
 
-    /// Active expiry. While no client writes, the leader reclaims expired keys as fast as it can. If another entry arrived since the last
-    /// check, it waits for the next sweep, because client entries reclaim keys too.
+    /// Active expiry. While no client writes, the leader reclaims expired keys as fast as it can. If another
+    /// entry arrived since the last check, it waits for the next sweep, because client entries reclaim keys
+    /// too.
     fn reclaim(&self, inner: &mut Inner) {
         let leads = inner.target.leader == Some(self.shared.consensus.identity.node_id());
         let index = inner.keyspace.index();
@@ -486,8 +496,8 @@ impl Replica {
         }
     }
 
-    /// Updates two values that the leader stamps on batches: whether there are too few replicas for scripts to write, and the cluster
-    /// version.
+    /// Updates two values that the leader stamps on batches: whether there are too few replicas for scripts
+    /// to write, and the cluster version.
     fn update_proposal_flags(&self, inner: &mut Inner) {
         let wanted = inner.keyspace.replicas_to_write();
         let lacks = wanted > 0 && inner.membership.voter_ids().count() <= wanted;
@@ -502,8 +512,9 @@ impl Replica {
         MemoryStamp(self.shared.consensus.proposer.memory.load(Ordering::Relaxed))
     }
 
-    /// Whether a command that may need memory would be refused now. The leader checks its own memory. Other nodes use the flag of the last
-    /// batch, but only if it is recent: while all writes are refused, no batch arrives to clear it.
+    /// Whether a command that may need memory would be refused now. The leader checks its own memory. Other
+    /// nodes use the flag of the last batch, but only if it is recent: while all writes are refused, no batch
+    /// arrives to clear it.
     #[must_use]
     pub fn memory_is_short(&self) -> bool {
         let inner = self.shared.inner.borrow();
@@ -529,7 +540,8 @@ impl Replica {
         }
     }
 
-    /// Passes the log's time to the clock, and this node's time to the keyspace for LRU and LFU data and for the history.
+    /// Passes the log's time to the clock, and this node's time to the keyspace for LRU and LFU data and for
+    /// the history.
     pub(super) fn note_clock(&self, inner: &mut Inner) {
         let consensus = &self.shared.consensus;
         consensus.clock.record_log_time(inner.keyspace.time_ms());
@@ -560,7 +572,8 @@ impl Replica {
         if let Some(forwarder) = &inner.forwarder {
             batches.into_iter().for_each(|b| forwarder.send(b));
         } else {
-            // A proposal rarely has to wait, and only then needs a task. This poll must reach the lock that keeps proposals in order.
+            // A proposal rarely has to wait, and only then needs a task. This poll must reach the lock that
+            // keeps proposals in order.
             let mut proposal = Box::pin(self.shared.consensus.propose(batches));
             if tokio::task::unconstrained(proposal.as_mut()).now_or_never().is_none() {
                 tokio::task::spawn_local(proposal);
@@ -593,7 +606,8 @@ impl Replica {
         }
     }
 
-    /// The longest time between two linearizable reads of a healthy replica. An idle one issues them at its sweeps.
+    /// The longest time between two linearizable reads of a healthy replica. An idle one issues them at its
+    /// sweeps.
     #[must_use]
     pub fn read_gap_max(&self) -> Duration {
         SWEEP_INTERVAL * (self.idle_read_interval().as_millis() / SWEEP_INTERVAL.as_millis() + 1) as u32
@@ -682,7 +696,8 @@ impl Replica {
         probe.matched = view.matched;
     }
 
-    /// The extra timeout for pending commands, because large entries of this node and of others are ahead of them.
+    /// The extra timeout for pending commands, because large entries of this node and of others are ahead of
+    /// them.
     fn transfer_allowance(&self, inner: &Inner) -> Duration {
         let bytes = inner.outbox.bytes() + self.memory().used_by(MemoryUse::Bus);
         Duration::from_nanos(bytes as u64 * NS_PER_BYTE)
@@ -699,7 +714,8 @@ impl Replica {
         }
     }
 
-    /// On the leader: records each member's start count in the log, so that an older copy of a data directory can be detected (R5).
+    /// On the leader: records each member's start count in the log, so that an older copy of a data directory
+    /// can be detected (R5).
     fn record_starts(&self, inner: &mut Inner) {
         for (id, start, nonce) in self.shared.consensus.identity.unrecorded_starts() {
             // Propose once per term, because a proposal may be lost with its leader.
@@ -715,8 +731,8 @@ impl Replica {
         }
     }
 
-    /// On the leader: unblocks the commands of gateway nodes that have exited, have been silent for long, or were removed. Those commands
-    /// must not consume elements that no client would receive.
+    /// On the leader: unblocks the commands of gateway nodes that have exited, have been silent for long, or
+    /// were removed. Those commands must not consume elements that no client would receive.
     fn drop_orphaned_blocked_clients(&self, inner: &mut Inner) {
         let consensus = &self.shared.consensus;
         let waiting = inner.keyspace.blocked_gateways();

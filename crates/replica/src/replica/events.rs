@@ -1,4 +1,5 @@
-//! Delivers events to this node's clients: the effects of applied entries, and messages published on other nodes (R18).
+//! Delivers events to this node's clients: the effects of applied entries, and messages published on other
+//! nodes (R18).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -14,8 +15,8 @@ use crate::transport::{InboxPermit, Publication};
 /// How long messages wait for a shard that makes no progress. A failover takes less.
 const STALL_LIMIT: Duration = Duration::from_secs(3);
 
-/// Receives events in order: those of each applied entry, and messages from other nodes. The second argument has the client ID of each
-/// command in the entry, with 0 for clients of other nodes.
+/// Receives events in order: those of each applied entry, and messages from other nodes. The second argument
+/// has the client ID of each command in the entry, with 0 for clients of other nodes.
 pub type OnEvents = Rc<dyn Fn(&[KeyspaceEvent], &[u64])>;
 
 /// The sink for a node's events.
@@ -31,7 +32,8 @@ pub struct EventSink {
     pub pending: PendingMessages,
 }
 
-/// Messages from other nodes, in arrival order. Each waits until this node has applied the writes that its publisher made before it.
+/// Messages from other nodes, in arrival order. Each waits until this node has applied the writes that its
+/// publisher made before it.
 #[derive(Clone, Default)]
 pub struct PendingMessages(Rc<RefCell<Waiting>>);
 

@@ -1,7 +1,7 @@
 //! The executor, which runs apply and reads.
 //!
-//! Raft and the sessions share one thread. The server runs potentially slow work outside the runtime's event loop, so that the Raft
-//! watchdog thread can keep Raft running meanwhile (R20).
+//! Raft and the sessions share one thread. The server runs potentially slow work outside the runtime's event
+//! loop, so that the Raft watchdog thread can keep Raft running meanwhile (R20).
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -45,7 +45,8 @@ pub async fn on_executor<T: 'static>(executor: &dyn Executor, f: impl FnOnce() -
 
 /// Like [`on_executor`], for an `f` that needs a lock. Returns the lock with the result.
 ///
-/// Queued work runs even if its caller is cancelled, as when the node reopens its logs. So the work owns the lock, not the caller.
+/// Queued work runs even if its caller is cancelled, as when the node reopens its logs. So the work owns the
+/// lock, not the caller.
 pub(super) async fn on_executor_locked<L: 'static, T: 'static>(
     executor: &dyn Executor,
     lock: L,

@@ -1,7 +1,7 @@
 //! Computes a digest of all contents in slices between event loop iterations (R10).
 //!
-//! A keyspace has one such scan, which clients and the background comparison share. The event loop drives it while a client waits. Otherwise
-//! `comparison` paces it.
+//! A keyspace has one such scan, which clients and the background comparison share. The event loop drives it
+//! while a client waits. Otherwise `comparison` paces it.
 
 use std::rc::Rc;
 
@@ -22,8 +22,8 @@ const REPLAY_AGE_MS_MAX: u64 = 600_000;
 /// A log index, and the digest of the contents at that index.
 pub type FullDigest = (u64, u128);
 
-/// The pending digest requests. A request that arrives during a scan waits for the next scan, so that its digest covers everything the
-/// caller has seen.
+/// The pending digest requests. A request that arrives during a scan waits for the next scan, so that its
+/// digest covers everything the caller has seen.
 #[derive(Default)]
 pub(crate) struct Digests {
     /// The index of the digest that is being computed.
@@ -57,8 +57,8 @@ impl Digests {
 }
 
 impl Replica {
-    /// Computes a digest of all state that later entries can observe, at one index. It is the same on every replica at that index. Commands
-    /// keep running meanwhile. Returns `None` if the node is stopping.
+    /// Computes a digest of all state that later entries can observe, at one index. It is the same on every
+    /// replica at that index. Commands keep running meanwhile. Returns `None` if the node is stopping.
     pub async fn full_digest(&self) -> Option<FullDigest> {
         if self.is_non_hosting() {
             return self.remote_full_digest().await;
@@ -100,7 +100,8 @@ impl Inner {
         }
     }
 
-    /// Called after each entry. Starts the scan if the entry asks for a comparison, and aborts one that retains too much memory.
+    /// Called after each entry. Starts the scan if the entry asks for a comparison, and aborts one that
+    /// retains too much memory.
     pub(super) fn update_compared_scan(&mut self) {
         if self.keyspace.is_comparison_due() && self.keyspace.time_ms() + REPLAY_AGE_MS_MAX >= self.started_ms
         {

@@ -16,8 +16,9 @@ impl Replica {
         is_current.then(|| ReadIndex { index, now_ms: consensus.clock.now_ms() })
     }
 
-    /// If reads of the local state are linearizable now, calls `read` with that state, the leader's time and a seed. It runs in the event
-    /// loop, so it must be quick (R20). Both return the number of reads executed.
+    /// If reads of the local state are linearizable now, calls `read` with that state, the leader's time and
+    /// a seed. It runs in the event loop, so it must be quick (R20). Both return the number of reads
+    /// executed.
     pub fn read_inline(&self, read: impl FnOnce(&Keyspace, u64, u64) -> usize) -> usize {
         let inner = self.shared.inner.borrow();
         // Queued reads give way to an entry with evictions.

@@ -77,18 +77,20 @@ pub(super) fn check_level(keyspace: &Keyspace, identity: &Identity) -> io::Resul
         return Ok(());
     }
     Err(other_version(format!(
-        "the snapshot is at cluster version {level}, but this release supports cluster versions up to {newest}"
+        "the snapshot is at cluster version {level}, but this release supports cluster versions up to \
+         {newest}"
     )))
 }
 
-/// Whether a replica's snapshots must be metadata-only. `None` allows both kinds, for a shard that the node may or may not host.
+/// Whether a replica's snapshots must be metadata-only. `None` allows both kinds, for a shard that the node
+/// may or may not host.
 pub(super) fn must_be_metadata_only(identity: &Identity) -> Option<bool> {
     (identity.is_witness() || identity.is_shard_zero()).then(|| identity.is_witness())
 }
 
 impl Replica {
-    /// Produces one slice of the snapshot per iteration. The slice is as large as the bytes just applied (`grown`), so that large writes
-    /// cannot outrun the snapshot.
+    /// Produces one slice of the snapshot per iteration. The slice is as large as the bytes just applied
+    /// (`grown`), so that large writes cannot outrun the snapshot.
     pub(super) fn snapshot_slice(&self, inner: &mut Inner, grown: u64) {
         let Some(building) = &mut inner.snapshot_in_progress else { return };
         if let Err(error) = building.writer.check() {
@@ -156,7 +158,8 @@ impl Replica {
         if is_injected(Bug::FailedSnapshotStopsNode) {
             return fail_all(acks, error);
         }
-        // An error would stop Raft. openraft ignores a snapshot that is not newer than its own, and never reads its file.
+        // An error would stop Raft. openraft ignores a snapshot that is not newer than its own, and never
+        // reads its file.
         let snapshot = SnapshotFile { path: Path::new("").into(), bytes: 0 };
         for ack in acks {
             let _ = ack.send(Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: snapshot.clone() }));
@@ -191,8 +194,8 @@ impl Replica {
         }
     }
 
-    /// Retains the entries after `index` for backups, up to `follower-log-max` and unless the disk is low on space. `None` ends the
-    /// retention.
+    /// Retains the entries after `index` for backups, up to `follower-log-max` and unless the disk is low on
+    /// space. `None` ends the retention.
     pub fn retain_log_after(&self, index: Option<u64>) {
         self.shared.inner.borrow_mut().growth.retained = index;
     }
@@ -223,8 +226,8 @@ impl Replica {
         }
     }
 
-    /// Purges this shard's whole log, after a new snapshot if necessary. All shards share the log files, so a rarely written shard would
-    /// otherwise pin everything that the others have written since (R48).
+    /// Purges this shard's whole log, after a new snapshot if necessary. All shards share the log files, so a
+    /// rarely written shard would otherwise pin everything that the others have written since (R48).
     pub fn compact_whole_log(&self) {
         let floor = self.retention_floor();
         let covered = {
@@ -255,8 +258,9 @@ impl Replica {
 
     /// Limits the log that is kept for a slow follower.
     ///
-    /// openraft never purges entries that a replication stream may still need, so a follower that is alive but cannot keep up would pin the
-    /// whole log. Above the limit its stream is closed, and it gets a snapshot.
+    /// openraft never purges entries that a replication stream may still need, so a follower that is alive
+    /// but cannot keep up would pin the whole log. Above the limit its stream is closed, and it gets a
+    /// snapshot.
     pub(super) fn limit_follower_log(&self, inner: &mut Inner, view: &RaftView) {
         let consensus = &self.shared.consensus;
         inner.growth.purged(view.purged);
@@ -311,8 +315,9 @@ impl Replica {
         })
     }
 
-    /// Returns durable, applied entries after the one with this index and term, in the format of the log archive. The result is empty if
-    /// there are none yet, and `None` if no replica's log continues from that entry.
+    /// Returns durable, applied entries after the one with this index and term, in the format of the log
+    /// archive. The result is empty if there are none yet, and `None` if no replica's log continues from that
+    /// entry.
     pub async fn log_after(&self, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
         let (applied, applied_term, executor) = {
             let mut inner = self.shared.inner.borrow_mut();

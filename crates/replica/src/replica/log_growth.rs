@@ -14,7 +14,8 @@ const REPLAY_TIME_MAX: Duration = Duration::from_secs(1);
 const SNAPSHOT_RATE: u64 = 200 << 20;
 /// How long after its last request the log archiver is expected back.
 const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// This many archived entries are retained too, because their last batch proves that the log continues the archive.
+/// This many archived entries are retained too, because their last batch proves that the log continues the
+/// archive.
 const ARCHIVED_ENTRIES_KEPT: u64 = 8;
 
 /// What some entries have cost.
@@ -34,7 +35,8 @@ pub(super) struct LogGrowth {
     pub(super) last_snapshot_bytes: u64,
     /// The work since the start of the last complete snapshot, which a restart would repeat.
     pub(super) unsaved: Work,
-    /// Checkpoints of (index, total bytes at that index), one per [`LogGrowth::STEP`] bytes of the retained log.
+    /// Checkpoints of (index, total bytes at that index), one per [`LogGrowth::STEP`] bytes of the retained
+    /// log.
     marks: VecDeque<(u64, u64)>,
     /// A snapshot was requested and has not started. Only an injected bug reads this.
     pub(super) requested: bool,
@@ -96,8 +98,8 @@ impl LogGrowth {
             return Some(self.marks[mark].0);
         }
 
-        // The entries before the first mark are from an earlier run, and only their total size is known. They may differ
-        // in size, so this takes a part of the surplus, and a later call takes more.
+        // The entries before the first mark are from an earlier run, and only their total size is known. They
+        // may differ in size, so this takes a part of the surplus, and a later call takes more.
         let [purged, last] = [log.purged, log.last].map(|entry| entry.map_or(0, |(index, _)| index));
         let (end, marked_bytes) =
             self.marks.front().map_or((last, 0), |(index, total)| (*index, self.total - total));
@@ -107,14 +109,16 @@ impl LogGrowth {
         (count > 0).then_some(purged + count as u64)
     }
 
-    /// The index up to which a shard purges for the sake of other shards. It spares the entries that are about to be archived.
+    /// The index up to which a shard purges for the sake of other shards. It spares the entries that are
+    /// about to be archived.
     pub(super) fn limit_for_archiver(&self, covered: u64) -> u64 {
         let followed = self.archiver_position.filter(|(_, at)| at.elapsed() < ARCHIVER_TIMEOUT);
         followed
             .map_or(covered, |(index, _)| self.before_archived(index).max(self.damaged_until).min(covered))
     }
 
-    /// The last entry that may be purged if the archive ends at `index`. Where a snapshot ends, its digest identifies the position.
+    /// The last entry that may be purged if the archive ends at `index`. Where a snapshot ends, its digest
+    /// identifies the position.
     pub(super) fn before_archived(&self, index: u64) -> u64 {
         if index < self.covered { index.saturating_sub(ARCHIVED_ENTRIES_KEPT) } else { index }
     }

@@ -1,7 +1,7 @@
 //! Finds the files of a running node that were deleted or shortened, and rewrites its control files (R193).
 //!
-//! Writes to an open file succeed after it was deleted. These checks read one byte of a file, so they can run much more often than
-//! [scrubbing](super::scrub).
+//! Writes to an open file succeed after it was deleted. These checks read one byte of a file, so they can run
+//! much more often than [scrubbing](super::scrub).
 
 use std::io;
 use std::path::Path;
@@ -17,7 +17,8 @@ use super::scrub::DamagedFile;
 use crate::durable::durable;
 
 impl Replica {
-    /// Reads from a file, of which a missing one counts as empty. Returns `None` after any other error, which may be transient.
+    /// Reads from a file, of which a missing one counts as empty. Returns `None` after any other error, which
+    /// may be transient.
     async fn read_back(&self, path: &Path, offset: u64, len: usize) -> Option<Bytes> {
         let (tx, rx) = oneshot::channel();
         self.consensus().env.disk.read_uncached(path, offset, len, Box::new(|read| drop(tx.send(read))));
@@ -66,7 +67,8 @@ impl Replica {
         true
     }
 
-    /// Writes `identity` and the log's control files again if they are missing or too short or, with `verifies`, fail their checksums.
+    /// Writes `identity` and the log's control files again if they are missing or too short or, with
+    /// `verifies`, fail their checksums.
     ///
     /// # Errors
     /// If that fails, or the data directory no longer belongs to this process.

@@ -1,4 +1,5 @@
-//! Decides when commands execute on several cores. The result never depends on it (R120), so the decision uses measured times.
+//! Decides when commands execute on several cores. The result never depends on it (R120), so the decision
+//! uses measured times.
 
 use std::cell::Cell;
 
@@ -15,12 +16,14 @@ const RUN_NS_MIN: u64 = 150_000;
 const BACKOFF_MAX: u32 = 255;
 /// After this many parallel attempts, one serial execution measures the cost again.
 const STREAK_MAX: u32 = 15;
-/// Parallel execution needs more CPU time. It gains only if it takes at most this percentage of the serial time.
+/// Parallel execution needs more CPU time. It gains only if it takes at most this percentage of the serial
+/// time.
 const GAIN_PERCENT: u64 = 85;
 
 /// The threads of a node that can execute commands.
 pub trait Cores {
-    /// As [`Workers::run`]. The calling thread takes part. `entry` is the entry that the tasks belong to, for crash reports.
+    /// As [`Workers::run`]. The calling thread takes part. `entry` is the entry that the tasks belong to, for
+    /// crash reports.
     fn run(&self, entry: Option<EntryId>, tasks: usize, task: &(dyn Fn(usize) + Sync));
 
     /// Whether cheap commands run in parallel too. For tests.
@@ -64,7 +67,8 @@ impl CostEstimate {
         }
     }
 
-    /// Whether a parallel attempt was clearly faster than serial execution. Its time includes copying the keys and installing the results.
+    /// Whether a parallel attempt was clearly faster than serial execution. Its time includes copying the
+    /// keys and installing the results.
     fn is_gain(&self, elapsed_ns: u64, commands: u64) -> bool {
         elapsed_ns / commands.max(1) * 100 <= self.ns / self.commands.max(1) * GAIN_PERCENT
     }

@@ -19,7 +19,8 @@ use crate::write::command_buffer;
 use crate::write::outbox::{Batch, Failure, Item};
 use crate::write::parked::{ParkedItem, ParkedPipeline};
 
-/// The limit on bytes of read replies per event loop iteration, so that writes and blocked clients are not starved.
+/// The limit on bytes of read replies per event loop iteration, so that writes and blocked clients are not
+/// starved.
 const READ_BYTES_PER_ITERATION: usize = 4 << 20;
 /// The keys of this many reads are prefetched together before the reads execute.
 pub(super) const WARM_READS: usize = 16;
@@ -33,8 +34,8 @@ enum Executed {
     NeedsTime,
 }
 
-/// Executes the read at the start of `lines`. Returns the number of bytes after it, and the length of the reply. Returns `None`, without a
-/// reply, if the log's time must advance first.
+/// Executes the read at the start of `lines`. Returns the number of bytes after it, and the length of the
+/// reply. Returns `None`, without a reply, if the log's time must advance first.
 pub(super) fn execute_read(
     keyspace: &Keyspace,
     client: &dyn Client,
@@ -75,7 +76,8 @@ pub(super) fn write_read_reply(
     None
 }
 
-/// Accepts the reply just written and returns its length, or replaces it by an error if there is no memory for it.
+/// Accepts the reply just written and returns its length, or replaces it by an error if there is no memory
+/// for it.
 #[inline]
 fn accept(client: &dyn Client) -> usize {
     let length = client.accept_reply();
@@ -99,7 +101,8 @@ impl Host for ToClient<'_> {
 }
 
 impl Inner {
-    /// Executes a script or a transaction, and returns the length of its reply. Returns `None`, without a reply, if it needs the log.
+    /// Executes a script or a transaction, and returns the length of its reply. Returns `None`, without a
+    /// reply, if it needs the log.
     pub(super) fn execute_element(
         &mut self,
         client: &dyn Client,
@@ -156,7 +159,8 @@ impl Inner {
                     return true;
                 }
                 Executed::NeedsTime => {
-                    // A key may have expired by the clock, but not yet by the log's time. Advance that first (R2).
+                    // A key may have expired by the clock, but not yet by the log's time. Advance that first
+                    // (R2).
                     self.outbox.tick();
                     let applied = self.keyspace.index();
                     // Cap the time, or each retry could find another expired key or member, for ever.
@@ -169,7 +173,8 @@ impl Inner {
         false
     }
 
-    /// Executes the first reads of a batch in parallel, and returns their replies in order. There is at least one element.
+    /// Executes the first reads of a batch in parallel, and returns their replies in order. There is at least
+    /// one element.
     fn read_ahead(
         &self,
         chunk: &ReadBatch,
@@ -296,7 +301,8 @@ impl Inner {
         }
     }
 
-    /// Sends reads through the log if they hit a lock or their keys have moved. There they queue for the lock (R33) or are rerouted.
+    /// Sends reads through the log if they hit a lock or their keys have moved. There they queue for the lock
+    /// (R33) or are rerouted.
     fn reroute_reads(&mut self, chunk: &mut ReadBatch) {
         for run in self.reads.take_rerouted(chunk, |args| self.keyspace.cannot_serve_read(args)).all {
             self.resubmit(run);
@@ -332,7 +338,8 @@ impl Inner {
         }
     }
 
-    /// Fails a command that cannot be queued. The error is ordered after the pending writes of its connection.
+    /// Fails a command that cannot be queued. The error is ordered after the pending writes of its
+    /// connection.
     pub(super) fn refuse(&mut self, client: Rc<dyn Client>, failure: Failure) {
         self.stats.overloaded += u64::from(failure == Failure::Overloaded);
         let id = client.id();

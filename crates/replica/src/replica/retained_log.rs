@@ -1,6 +1,8 @@
-//! Repairs a damaged segment that log compaction must not remove, because the standby region or a backup still needs it (R198).
+//! Repairs a damaged segment that log compaction must not remove, because the standby region or a backup
+//! still needs it (R198).
 //!
-//! Damaged records are restored in place. If no node has a good copy, the retention ends for that segment and the ones before it.
+//! Damaged records are restored in place. If no node has a good copy, the retention ends for that segment and
+//! the ones before it.
 
 use quorate_env::Queue;
 use quorate_inject::{Bug, is_injected};
@@ -13,7 +15,8 @@ use crate::durable::durable;
 const PATCHES_MAX: usize = 64;
 
 impl Replica {
-    /// Restores the damaged records of a segment if this node retains log. Returns whether the segment is intact again.
+    /// Restores the damaged records of a segment if this node retains log. Returns whether the segment is
+    /// intact again.
     pub async fn repair_retained(&self, damaged: &DamagedFile) -> bool {
         let DamagedFile::Segment(path) = damaged else { return false };
         if self.retention_floor() == u64::MAX || is_injected(Bug::BacklogBlocksRepair) {
@@ -36,7 +39,8 @@ impl Replica {
             }
             let Ok(Some(remedy)) = check.damage().remedy(disk) else { break };
             let Some(patch) = consensus.peers.dialer.find_patch(&members, remedy).await else { break };
-            // This queue also recycles segments, so the bytes cannot reach a file that has become another segment.
+            // This queue also recycles segments, so the bytes cannot reach a file that has become another
+            // segment.
             if durable(|done| disk.submit(Queue::Snapshot, patch.into_ops(), done)).await.is_err() {
                 break;
             }

@@ -1,7 +1,8 @@
 //! Lets a snapshot or a digest go before further entries.
 //!
-//! A scan keeps the old value of each key that changes before the scan has read it. Those values do not count towards `maxmemory`, and
-//! the leader does not know how many another node has. So each node protects its own host.
+//! A scan keeps the old value of each key that changes before the scan has read it. Those values do not count
+//! towards `maxmemory`, and the leader does not know how many another node has. So each node protects its own
+//! host.
 
 use std::time::Duration;
 
@@ -47,7 +48,8 @@ impl Replica {
         }
     }
 
-    /// Writes the largest slice of the snapshot in progress, or waits for the disk. The event loop does not run meanwhile.
+    /// Writes the largest slice of the snapshot in progress, or waits for the disk. The event loop does not
+    /// run meanwhile.
     pub(super) async fn write_snapshot_slice(&self) {
         if !self.can_write_snapshot() {
             return clock::sleep(DISK_PAUSE).await;

@@ -1,7 +1,7 @@
 //! Scrubbing: reads the files of a running node back from the disk, and replaces those that are damaged.
 //!
-//! The keyspace in memory is a good copy, so no other node is needed. A new snapshot replaces a damaged one, and log compaction removes a
-//! damaged segment.
+//! The keyspace in memory is a good copy, so no other node is needed. A new snapshot replaces a damaged one,
+//! and log compaction removes a damaged segment.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,7 +34,8 @@ impl std::fmt::Display for DamagedFile {
 }
 
 impl Replica {
-    /// Reads the first `bytes` of a file at `rate` bytes per second. Returns whether they can be read and `check` accepts them all.
+    /// Reads the first `bytes` of a file at `rate` bytes per second. Returns whether they can be read and
+    /// `check` accepts them all.
     pub(super) async fn verify(
         &self,
         path: &Path,
@@ -99,7 +100,8 @@ impl Replica {
         }
     }
 
-    /// Takes the next step to replace a damaged file. For a segment, call it on the shard with the oldest entry in the log.
+    /// Takes the next step to replace a damaged file. For a segment, call it on the shard with the oldest
+    /// entry in the log.
     pub fn replace(&self, damaged: &DamagedFile) {
         let consensus = self.consensus();
         if self.snapshots_in_progress() > 0 {

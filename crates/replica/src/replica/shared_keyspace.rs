@@ -1,8 +1,9 @@
 //! Shares the keyspace with the I/O threads, which execute reads on it.
 //!
-//! The main thread reads the keyspace without any lock. To change it, the main thread takes the write side of a fair lock, which withdraws
-//! the reference that the other threads use. So no read sees part of an entry (R122), and neither readers nor apply can starve. Both sides
-//! wait asynchronously, so a slow read never blocks Raft (R20).
+//! The main thread reads the keyspace without any lock. To change it, the main thread takes the write side of
+//! a fair lock, which withdraws the reference that the other threads use. So no read sees part of an entry
+//! (R122), and neither readers nor apply can starve. Both sides wait asynchronously, so a slow read never
+//! blocks Raft (R20).
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
 
 use super::Replica;
 
-/// The reference for other threads. It is `None` while the keyspace is locked, and if they may not use it at all.
+/// The reference for other threads. It is `None` while the keyspace is locked, and if they may not use it at
+/// all.
 type Published = Option<Arc<Keyspace>>;
 
 /// A replica's keyspace, as the main thread holds it.
@@ -26,7 +28,8 @@ impl SharedKeyspace {
         Self { own: Arc::new(keyspace), published: Arc::default() }
     }
 
-    /// The keyspace, for a change. Shard 0's keyspace needs a [`KeyspaceLock`] for this as long as it is the only shard.
+    /// The keyspace, for a change. Shard 0's keyspace needs a [`KeyspaceLock`] for this as long as it is the
+    /// only shard.
     pub(crate) fn exclusive(&mut self) -> &mut Keyspace {
         Arc::get_mut(&mut self.own).expect("a shared keyspace is changed only under its lock")
     }
@@ -45,8 +48,8 @@ impl Deref for SharedKeyspace {
 pub struct KeyspaceReader(Arc<RwLock<Published>>);
 
 impl KeyspaceReader {
-    /// Calls `f` with the state after some applied entry, which is at least as recent as any state that this node has had before the call.
-    /// Returns `None` if only the main thread can execute reads.
+    /// Calls `f` with the state after some applied entry, which is at least as recent as any state that this
+    /// node has had before the call. Returns `None` if only the main thread can execute reads.
     pub async fn read<R>(&self, f: impl FnOnce(&Keyspace) -> R) -> Option<R> {
         self.0.read().await.as_deref().map(f)
     }

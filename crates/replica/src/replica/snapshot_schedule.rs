@@ -1,4 +1,5 @@
-//! Decides when a replica starts a snapshot. Voters take turns with large ones, so that a majority stays at full speed.
+//! Decides when a replica starts a snapshot. Voters take turns with large ones, so that a majority stays at
+//! full speed.
 
 use std::time::Duration;
 
@@ -20,7 +21,8 @@ const SINCE_LEVEL: u16 = 8;
 /// A voter that does not respond within this time counts as idle.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Whether a snapshot may wait for its turn. The log has `grown` by this many bytes, of which `due` trigger a snapshot.
+/// Whether a snapshot may wait for its turn. The log has `grown` by this many bytes, of which `due` trigger a
+/// snapshot.
 fn may_wait(grown: u64, due: u64, free_bytes: Option<u64>) -> bool {
     due >= TURN_BYTES_MIN
         && (grown / 2 < due || is_injected(Bug::SnapshotWaitsForever))
@@ -37,7 +39,8 @@ fn goes_first((other, phase): (NodeId, SnapshotPhase), me: NodeId) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
     None,
-    /// It would take half of that. The other half is for the entries that arrive while the snapshot is written.
+    /// It would take half of that. The other half is for the entries that arrive while the snapshot is
+    /// written.
     Due,
     /// The snapshot cannot wait for its turn any longer.
     Overdue,
@@ -47,7 +50,8 @@ impl Inner {
     /// The growth of the log that triggers a snapshot.
     fn log_bytes_due(&self, disk: DiskVerdict) -> u64 {
         let due = self.options.snapshot_log_bytes.max(self.growth.last_snapshot_bytes);
-        // A snapshot that is being sent to a follower must not be superseded again and again: see `SnapshotStore::remove_old`.
+        // A snapshot that is being sent to a follower must not be superseded again and again: see
+        // `SnapshotStore::remove_old`.
         let due = if self.snapshots.is_sending() { due.saturating_mul(4) } else { due };
         // A snapshot allows log compaction, which frees disk space.
         let due = if disk.pressure > DiskPressure::None { due.min(disk.log_bytes_max) } else { due };
@@ -55,8 +59,8 @@ impl Inner {
         if is_short || self.is_witness { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due }
     }
 
-    /// Whether the disk needs space, and the next snapshot is estimated much smaller or larger than the last one. A smaller one frees space,
-    /// and a large estimate may be wrong.
+    /// Whether the disk needs space, and the next snapshot is estimated much smaller or larger than the last
+    /// one. A smaller one frees space, and a large estimate may be wrong.
     fn would_relieve(&self, disk: DiskVerdict) -> bool {
         let change = self.growth.last_snapshot_bytes.abs_diff(self.disk_use.estimate);
         disk.pressure > DiskPressure::None
@@ -85,7 +89,8 @@ impl Inner {
 }
 
 impl Replica {
-    /// Requests a snapshot if one is due. Each sweep repeats that, because openraft ignores a request while it finishes a snapshot.
+    /// Requests a snapshot if one is due. Each sweep repeats that, because openraft ignores a request while
+    /// it finishes a snapshot.
     pub(super) fn schedule_snapshot(&self, inner: &mut Inner, has_turn: bool) {
         let consensus = &self.shared.consensus;
         let (disk, grown) = (consensus.local_disk().verdict(), inner.growth.total - inner.growth.at_snapshot);
@@ -130,7 +135,8 @@ impl Replica {
 
 async fn phase_of(consensus: &Consensus, id: NodeId) -> Option<(NodeId, SnapshotPhase)> {
     let limit = consensus.request_timeout(id, REQUEST_TIMEOUT);
-    // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
+    // An older binary would close the connection (R86). After the probe, the version is that of the peer's
+    // current process.
     consensus.call(id, Request::Probe, limit).await.ok()?;
     if consensus.identity.max_level_of(id) < SINCE_LEVEL {
         return None;

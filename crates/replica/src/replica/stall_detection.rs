@@ -1,4 +1,5 @@
-//! Detects stalls with causes outside the node, so that the operator need not guess: a hanging disk, or CPU starvation.
+//! Detects stalls with causes outside the node, so that the operator need not guess: a hanging disk, or CPU
+//! starvation.
 
 use std::time::Duration;
 

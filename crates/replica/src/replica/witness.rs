@@ -1,5 +1,5 @@
-//! The replica of a witness (R50). It executes and proposes nothing. It fetches settings and users from other nodes, and purges only
-//! entries that the data voters have.
+//! The replica of a witness (R50). It executes and proposes nothing. It fetches settings and users from other
+//! nodes, and purges only entries that the data voters have.
 
 use std::io;
 use std::time::Duration;
@@ -56,7 +56,8 @@ impl Replica {
         Ok(())
     }
 
-    /// The last index that all data voters have on disk. If the witness is out of space, the last index that any of them has.
+    /// The last index that all data voters have on disk. If the witness is out of space, the last index that
+    /// any of them has.
     async fn purgeable_index(&self, view: &RaftView) -> u64 {
         let consensus = self.consensus();
         let has = async |id| {

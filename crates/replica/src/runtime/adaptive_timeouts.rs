@@ -1,9 +1,10 @@
 //! Adaptive timeouts: slows down openraft's clock on a slow network.
 //!
-//! openraft's heartbeat interval, election timeout and leader lease are fixed, and suit a local network. Where round trips are longer, the
-//! clock that openraft reads runs slower than real time. All its timeouts then grow by the same factor, without configuration, agreement or
-//! a restart. Elections are safe at any speed, and a voter's lease promise only gets longer. The leader's own use of its lease is bounded
-//! in real time: see [`RaftClock::lease`].
+//! openraft's heartbeat interval, election timeout and leader lease are fixed, and suit a local network.
+//! Where round trips are longer, the clock that openraft reads runs slower than real time. All its timeouts
+//! then grow by the same factor, without configuration, agreement or a restart. Elections are safe at any
+//! speed, and a voter's lease promise only gets longer. The leader's own use of its lease is bounded in real
+//! time: see [`RaftClock::lease`].
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -21,7 +22,8 @@ const REAL: u64 = 100;
 const SLOWEST: u64 = 40 * REAL;
 /// The clock speeds up only after the network has been fast for this long.
 const HOLD_TIME: Duration = Duration::from_secs(5);
-/// A sleep on a slowed clock checks this often whether the clock has sped up. An election would otherwise wait for the old timeout.
+/// A sleep on a slowed clock checks this often whether the clock has sped up. An election would otherwise
+/// wait for the old timeout.
 const SPEED_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The clock that one openraft instance reads.
@@ -33,7 +35,8 @@ pub(crate) struct RaftClock {
     changes: AtomicU64,
     /// The longest round trip that openraft's timeouts suit.
     nominal_round_trip: Duration,
-    /// After a change, leases use the greater slowdown for this long. No lease from before the change lasts longer.
+    /// After a change, leases use the greater slowdown for this long. No lease from before the change lasts
+    /// longer.
     lease_hold_time: Duration,
 }
 
@@ -57,8 +60,8 @@ fn scale(time: Duration, by: u64, of: u64) -> Duration {
 }
 
 impl RaftClock {
-    /// Creates the clock for these timeouts. A leader's acknowledgements are up to two round trips and one heartbeat old when the next ones
-    /// arrive. A third round trip is left as a margin for jitter.
+    /// Creates the clock for these timeouts. A leader's acknowledgements are up to two round trips and one
+    /// heartbeat old when the next ones arrive. A third round trip is left as a margin for jitter.
     pub(crate) fn new(heartbeat: Duration, lease: Duration) -> Arc<Self> {
         let now = Instant::now();
         Arc::new(Self {
@@ -85,7 +88,8 @@ impl RaftClock {
         self.state.lock().expect("not poisoned").shown_at(Instant::now())
     }
 
-    /// Converts a reading of this clock to real time. For readings before the last speed change, the result is never too early.
+    /// Converts a reading of this clock to real time. For readings before the last speed change, the result
+    /// is never too early.
     pub(crate) fn real(&self, shown: Instant) -> Instant {
         if self.is_real.load(Ordering::Acquire) {
             return shown;
@@ -133,7 +137,8 @@ impl RaftClock {
         self.changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Converts a real lease duration to openraft's time, such that it never lasts longer. Also returns the current change count.
+    /// Converts a real lease duration to openraft's time, such that it never lasts longer. Also returns the
+    /// current change count.
     pub(crate) fn lease(&self, time: Duration) -> (Duration, u64) {
         let changes = self.changes();
         if changes == 0 {

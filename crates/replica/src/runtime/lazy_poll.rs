@@ -1,7 +1,7 @@
 //! Polls a future or a stream only after it has asked for that.
 //!
-//! `select!` polls all its branches whenever one of them wakes the task. A branch that is rarely ready, such as a shutdown signal, then costs
-//! more than the messages of its connection.
+//! `select!` polls all its branches whenever one of them wakes the task. A branch that is rarely ready, such
+//! as a shutdown signal, then costs more than the messages of its connection.
 
 use std::future::Future;
 use std::pin::Pin;

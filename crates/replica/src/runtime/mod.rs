@@ -1,7 +1,7 @@
 //! The async runtime for openraft: tokio's tasks, with time from `quorate_env`.
 //!
-//! openraft's own tokio runtime reads `std::time::Instant`, which stops while a host is suspended. A leader lease measured with it would
-//! still look valid after a resume (R3).
+//! openraft's own tokio runtime reads `std::time::Instant`, which stops while a host is suspended. A leader
+//! lease measured with it would still look valid after a resume (R3).
 //!
 //! - `adaptive_timeouts`: scales openraft's time to the network.
 //! - `watch`, `mpsc`: deterministic channels that are cheap on one thread.
@@ -22,8 +22,9 @@ use quorate_env::clock;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-/// The minimum for openraft's RPC timeouts. openraft uses the heartbeat interval or the minimum election timeout, which would drop
-/// responses that are merely late. `raft/network.rs` applies its own timeouts, which are shorter than this.
+/// The minimum for openraft's RPC timeouts. openraft uses the heartbeat interval or the minimum election
+/// timeout, which would drop responses that are merely late. `raft/network.rs` applies its own timeouts,
+/// which are shorter than this.
 const TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 /// tokio, with time from `quorate_env`.
@@ -174,8 +175,8 @@ pub fn seed_thread(source: std::sync::Arc<dyn quorate_env::Random>) {
 
 /// Seeds for openraft's random numbers.
 ///
-/// openraft requests them without a handle, so the source is thread-local. A node installs it on each thread that runs Raft. The simulator
-/// has one thread, and installs the source of the node that it polls.
+/// openraft requests them without a handle, so the source is thread-local. A node installs it on each thread
+/// that runs Raft. The simulator has one thread, and installs the source of the node that it polls.
 pub(crate) mod seed {
     use std::cell::RefCell;
     use std::sync::Arc;

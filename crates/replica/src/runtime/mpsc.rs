@@ -1,7 +1,8 @@
 //! A bounded queue with many senders and one receiver, for openraft and the replication streams.
 //!
-//! Its tasks nearly always share a thread, and each log entry passes a dozen such queues. One uncontended lock is then several times cheaper
-//! than tokio's lock-free list with its semaphore. All state is under that lock, and no task is woken while it is held.
+//! Its tasks nearly always share a thread, and each log entry passes a dozen such queues. One uncontended
+//! lock is then several times cheaper than tokio's lock-free list with its semaphore. All state is under that
+//! lock, and no task is woken while it is held.
 
 use std::any::type_name;
 use std::collections::VecDeque;
@@ -42,12 +43,13 @@ enum Handoff {
 }
 
 impl Handoff {
-    /// The types of these messages are private, so they are recognized by name. With another name, a queue is merely slower.
+    /// The types of these messages are private, so they are recognized by name. With another name, a queue is
+    /// merely slower.
     fn of_message<T>() -> Self {
         let name = type_name::<T>();
         if name.starts_with("openraft::core::sm::command::Command<") {
-            // The state machine answers at once. openraft's core then finds that answer in the same turn of its loop, which saves a turn for
-            // each entry.
+            // The state machine answers at once. openraft's core then finds that answer in the same turn of
+            // its loop, which saves a turn for each entry.
             Self::Yield
         } else if name.starts_with("openraft::core::sm::worker::work::Work<") {
             Self::SameJoin
@@ -111,7 +113,8 @@ impl<T> Sender<T> {
         Poll::Pending
     }
 
-    /// Waits until the queue has room. Returns false if the receiver is gone. The room stays if this is the only sender.
+    /// Waits until the queue has room. Returns false if the receiver is gone. The room stays if this is the
+    /// only sender.
     pub(crate) async fn has_room(&self) -> bool {
         poll_fn(|cx| self.poll_state(cx).map(|state| !state.is_closed)).await
     }
@@ -219,7 +222,8 @@ impl<T: OptionalSend> MpscSender<Mpsc, T> for Sender<T> {
         let mut message = Some(message);
         let mut has_resumed = false;
         poll_fn(move |cx| {
-            // The send has yielded. It stays pending for one more poll, in which openraft's core takes the receiver's answer.
+            // The send has yielded. It stays pending for one more poll, in which openraft's core takes the
+            // receiver's answer.
             if message.is_none() {
                 if std::mem::replace(&mut has_resumed, true) {
                     return Poll::Ready(Ok(()));

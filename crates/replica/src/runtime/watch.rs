@@ -1,10 +1,12 @@
 //! A deterministic watch channel for openraft.
 //!
-//! tokio's watch channel wakes its receivers in random order, from a generator that a stable build cannot seed. In the simulator, that
-//! would be the only thing that the seed does not determine (R22). This channel wakes receivers in the order in which they started to wait.
+//! tokio's watch channel wakes its receivers in random order, from a generator that a stable build cannot
+//! seed. In the simulator, that would be the only thing that the seed does not determine (R22). This channel
+//! wakes receivers in the order in which they started to wait.
 //!
-//! openraft starts and cancels a wait on four channels for each message that it replicates. A receiver therefore stays registered after
-//! a cancelled wait, and the next wait of its task takes no lock. The price is at most one needless wake-up.
+//! openraft starts and cancels a wait on four channels for each message that it replicates. A receiver
+//! therefore stays registered after a cancelled wait, and the next wait of its task takes no lock. The price
+//! is at most one needless wake-up.
 
 use std::any::type_name;
 use std::future::{Future, poll_fn};
@@ -88,7 +90,8 @@ pub(crate) struct Receiver<T> {
     id: u64,
     /// A version, without [`CLOSED`].
     seen: u64,
-    /// The waker that it has added to [`Ends::waiting`] last. It is still there while the version is `waits_at`.
+    /// The waker that it has added to [`Ends::waiting`] last. It is still there while the version is
+    /// `waits_at`.
     waker: Option<Waker>,
     waits_at: u64,
 }
@@ -100,7 +103,8 @@ impl<T> Receiver<T> {
         Self { shared, id, seen: seen & !CLOSED, waker: None, waits_at: 0 }
     }
 
-    /// From now on, a new value counts as a change only if `filter` accepts it. All receivers still see the newest value when they look.
+    /// From now on, a new value counts as a change only if `filter` accepts it. All receivers still see the
+    /// newest value when they look.
     pub(crate) fn announce_only_if(&self, filter: impl FnMut(&T) -> bool + Send + 'static) {
         let is_first = self.shared.filter.set(Mutex::new(Box::new(filter))).is_ok();
         assert!(is_first, "a channel has one filter");

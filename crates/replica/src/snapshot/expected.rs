@@ -1,4 +1,5 @@
-//! The newest snapshot as a running node remembers it. The directory cannot say that a file is missing (R193).
+//! The newest snapshot as a running node remembers it. The directory cannot say that a file is missing
+//! (R193).
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -6,8 +7,8 @@ use std::sync::{Arc, Mutex};
 use super::{SnapshotFile, SnapshotStore, metadata_only};
 use crate::types::SnapshotMeta;
 
-/// The newest snapshot that a store has loaded, written or received, and its generation. The generation tells a snapshot from an earlier
-/// one at the same index, which has the same name.
+/// The newest snapshot that a store has loaded, written or received, and its generation. The generation tells
+/// a snapshot from an earlier one at the same index, which has the same name.
 #[derive(Clone, Default)]
 pub(super) struct Expected(Arc<Mutex<Option<(SnapshotMeta, SnapshotFile, u64)>>>);
 
@@ -37,7 +38,8 @@ impl SnapshotStore {
         self.expected.get().map(|(_, file, generation)| (file, generation))
     }
 
-    /// The newest snapshot, even if its file is missing or damaged. Raft would stop the node at an error, whereas it retries a transfer.
+    /// The newest snapshot, even if its file is missing or damaged. Raft would stop the node at an error,
+    /// whereas it retries a transfer.
     pub(crate) fn current(&self) -> io::Result<Option<(SnapshotMeta, SnapshotFile)>> {
         match (self.newest(), self.expected.get()) {
             (Ok(Some(found)), Some((_, file, _))) if found.1.path > file.path => Ok(Some(found)),

@@ -61,7 +61,8 @@ pub(crate) fn load_error(file: &SnapshotFile, error: RestoreError) -> io::Error 
     let path = file.path.display();
     match error {
         RestoreError::Unsupported { format, semantics } => other_version(format!(
-            "snapshot {path} has format {format} at cluster version {semantics}, but this release supports cluster versions up to {NEWEST}"
+            "snapshot {path} has format {format} at cluster version {semantics}, but this release supports \
+             cluster versions up to {NEWEST}"
         )),
         RestoreError::Damaged | RestoreError::Incomplete => {
             io::Error::new(io::ErrorKind::InvalidData, format!("{path}: {error}"))

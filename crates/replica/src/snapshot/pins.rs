@@ -40,7 +40,8 @@ impl Pins {
         }
     }
 
-    /// Whether the file must stay. On a full disk, a reader that hangs would otherwise stop all writes. Its next read fails.
+    /// Whether the file must stay. On a full disk, a reader that hangs would otherwise stop all writes. Its
+    /// next read fails.
     pub(super) fn protects(&self, path: &Path, is_disk_full: bool) -> bool {
         let is_active = |readers: &Readers| readers.last_read.elapsed() < IDLE_TIME_MAX;
         self.files().get(path).is_some_and(|readers| !is_disk_full || is_active(readers))

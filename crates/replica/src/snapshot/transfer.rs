@@ -1,4 +1,5 @@
-//! The receiving end of a snapshot transfer. The partial file outlives its connection, so that the next attempt sends only the rest.
+//! The receiving end of a snapshot transfer. The partial file outlives its connection, so that the next
+//! attempt sends only the rest.
 
 use std::io;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,5 @@
-//! The wire format of AppendEntries. It has fixed little-endian fields, so that decoding neither copies nor scans the payloads.
+//! The wire format of AppendEntries. It has fixed little-endian fields, so that decoding neither copies nor
+//! scans the payloads.
 
 use std::io;
 

@@ -7,8 +7,9 @@
 //!                                                         ◀──  a member, of any version: the start of an ordinary handshake
 //! ```
 //!
-//! Tags are HMAC-SHA256 with the cluster secret as the key. The peer's tag covers the caller's nonce and the peer's own address, so a
-//! response cannot be replayed, and a stale DNS record cannot make one node respond for another.
+//! Tags are HMAC-SHA256 with the cluster secret as the key. The peer's tag covers the caller's nonce and the
+//! peer's own address, so a response cannot be replayed, and a stale DNS record cannot make one node respond
+//! for another.
 
 use std::convert::Infallible;
 use std::io;
@@ -71,7 +72,8 @@ async fn send(stream: &mut Stream, parts: &[&[u8]]) -> io::Result<()> {
 /// Asks the node at the bus address `addr` to confirm that it has no data.
 ///
 /// # Errors
-/// On every other outcome: no response, a cluster member, a different secret, or a node that announces another address.
+/// On every other outcome: no response, a cluster member, a different secret, or a node that announces
+/// another address.
 pub async fn confirm_empty(env: &Env, secret: &Secret, addr: &str) -> io::Result<EmptyNode> {
     let asked = async {
         let mut stream = env.net.connect_node(addr, Class::Join.liveness()).await?;
@@ -106,7 +108,8 @@ pub async fn confirm_empty(env: &Env, secret: &Secret, addr: &str) -> io::Result
     timeout(REQUEST_TIMEOUT, asked).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Serves these requests on a node without data, until the future is dropped. Calls `on_member` whenever a cluster member connects.
+/// Serves these requests on a node without data, until the future is dropped. Calls `on_member` whenever a
+/// cluster member connects.
 pub async fn serve_empty(
     listener: &mut dyn Listener,
     secret: &Secret,
@@ -129,8 +132,8 @@ pub async fn serve_empty(
     }
 }
 
-/// Serves one connection, and returns whether the caller is a cluster member. Any other caller that does not send the request is
-/// disconnected without a refusal, because a refusal would make a joining node exit.
+/// Serves one connection, and returns whether the caller is a cluster member. Any other caller that does not
+/// send the request is disconnected without a refusal, because a refusal would make a joining node exit.
 async fn serve(mut stream: Stream, secret: &Secret, own: &EmptyNode) -> io::Result<bool> {
     let first = read_small(&mut stream, HANDSHAKE_BYTES_MAX).await?;
     let (hello, rest) = decode_first::<Hello>(&first)?;

@@ -1,5 +1,5 @@
-//! The bootstrap guard. Before a node with an empty data directory bootstraps a cluster, it listens for connections from an existing one.
-//! Members keep calling the address of a node that they have lost (R92).
+//! The bootstrap guard. Before a node with an empty data directory bootstraps a cluster, it listens for
+//! connections from an existing one. Members keep calling the address of a node that they have lost (R92).
 
 use std::io;
 use std::net::SocketAddr;
@@ -31,8 +31,8 @@ pub struct CalledBy {
     pub to: NodeId,
 }
 
-/// Listens for `time`, and returns the first cluster member that connects. Callers are not authenticated, so the result may only be used to
-/// prevent a bootstrap (R92). Each caller is told why it is rejected.
+/// Listens for `time`, and returns the first cluster member that connects. Callers are not authenticated, so
+/// the result may only be used to prevent a bootstrap (R92). Each caller is told why it is rejected.
 pub async fn listen_for_members(listener: &mut dyn Listener, time: Duration) -> io::Result<Option<CalledBy>> {
     let end = Instant::now() + time;
     let mut callers = FuturesUnordered::new();
@@ -67,8 +67,8 @@ async fn read_hello(mut stream: Stream, at: SocketAddr, time: Duration) -> Optio
     Some(called)
 }
 
-/// Parses the prefix that the `Hello` of all protocol versions shares. Ignores joining nodes, which have no cluster yet, and
-/// announcements of a timeline, which also go to the addresses of former members.
+/// Parses the prefix that the `Hello` of all protocol versions shares. Ignores joining nodes, which have no
+/// cluster yet, and announcements of a timeline, which also go to the addresses of former members.
 fn parse(first: &[u8], at: SocketAddr) -> Option<CalledBy> {
     type Beginning = (u64, u16, u64, NodeId, NodeId);
     let ((magic, _version, cluster, from, to), rest) = postcard::take_from_bytes::<Beginning>(first).ok()?;

@@ -1,4 +1,5 @@
-//! The client side of the cluster bus: connections to the other members, and requests on the control connection.
+//! The client side of the cluster bus: connections to the other members, and requests on the control
+//! connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::{Future, poll_fn};
@@ -29,24 +30,29 @@ use crate::identity::credentials::ShardPrefix;
 use crate::identity::{Identity, RunId};
 use crate::types::{Member, NodeId};
 
-/// If a handshake takes longer than this, a parallel attempt starts, and the first to finish wins. The peer may be distant (a handshake
-/// takes four round trips), or its host may have been off and will never answer the first attempt.
+/// If a handshake takes longer than this, a parallel attempt starts, and the first to finish wins. The peer
+/// may be distant (a handshake takes four round trips), or its host may have been off and will never answer
+/// the first attempt.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of parallel attempts. All are abandoned when the last one times out.
 const ATTEMPTS_MAX: usize = 4;
 /// The delay before reconnecting after a failed attempt. Requests fail immediately during it.
 pub(crate) const RECONNECT_DELAY: Duration = Duration::from_millis(20);
-/// For this long after a member's last forwarded batch or read, commit index updates are sent to it without delay.
+/// For this long after a member's last forwarded batch or read, commit index updates are sent to it without
+/// delay.
 const EAGER_COMMIT_WINDOW: Duration = Duration::from_millis(100);
-/// A control connection is reopened if it has been silent for this long and requests have timed out. Longer on a slow network.
+/// A control connection is reopened if it has been silent for this long and requests have timed out. Longer
+/// on a slow network.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of control requests queued for one peer.
 const CALLS_MAX: usize = 1024;
-/// The minimum interval between round-trip samples from shards other than shard 0. Their requests come in bursts that are delayed together.
+/// The minimum interval between round-trip samples from shards other than shard 0. Their requests come in
+/// bursts that are delayed together.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
 /// After a failed control request, a shard other than shard 0 opens no connection to the peer for this long.
 const DIAL_BACKOFF: Duration = Duration::from_millis(150);
-/// The cluster version that added shards. An older node would treat any shard's connection as one for shard 0.
+/// The cluster version that added shards. An older node would treat any shard's connection as one for
+/// shard 0.
 const SHARDS_SINCE_LEVEL: u16 = 6;
 
 /// An authenticated connection.
@@ -347,7 +353,8 @@ impl Peers {
         self.with_peer(id, |peer| peer.close_replication.subscribe()).ok_or_else(no_member)
     }
 
-    /// Closes the replication stream to a member, so that openraft decides again what to send. Returns false if there is no stream.
+    /// Closes the replication stream to a member, so that openraft decides again what to send. Returns false
+    /// if there is no stream.
     pub(crate) fn close_replication(&self, id: NodeId) -> bool {
         self.with_peer(id, |peer| peer.close_replication.send(()).is_ok()).unwrap_or(false)
     }
@@ -595,7 +602,8 @@ fn decode_response(bytes: &[u8]) -> io::Result<ControlResponse> {
     Ok(ControlResponse { group, response, shown_ms: rest.first_chunk().map(|ms| u64::from_le_bytes(*ms)) })
 }
 
-/// Runs a control connection until it fails. `note` maps each response to the caller's result; if it fails, the connection closes.
+/// Runs a control connection until it fails. `note` maps each response to the caller's result; if it fails,
+/// the connection closes.
 async fn run_connection(
     c: Connection,
     first: Call,
@@ -642,7 +650,8 @@ async fn run_connection(
             }
         }
         if writer.buffered_bytes() > 0 {
-            // The entry of a request that timed out stays until its response arrives or the connection closes.
+            // The entry of a request that timed out stays until its response arrives or the connection
+            // closes.
             match timeout(IDLE_TIMEOUT, writer.flush()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(e)) => return e,

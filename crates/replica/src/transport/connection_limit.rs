@@ -85,7 +85,8 @@ impl Unauthenticated {
         }
     }
 
-    /// Evicts the oldest connection of the address with the most connections, so that one flooding host cannot lock out the others.
+    /// Evicts the oldest connection of the address with the most connections, so that one flooding host
+    /// cannot lock out the others.
     fn evict_one(&mut self) {
         let most = self.from.iter().max_by_key(|(_, count)| **count).map(|(ip, _)| *ip);
         if let Some(at) = self.callers.iter().position(|caller| Some(caller.ip) == most) {
@@ -149,7 +150,8 @@ pub(crate) struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    /// Runs the handshake up to the caller's proof. Returns `None` if the caller was rejected, and an error if the connection broke.
+    /// Runs the handshake up to the caller's proof. Returns `None` if the caller was rejected, and an error
+    /// if the connection broke.
     pub(crate) async fn authenticate<S>(
         mut self,
         stream: &mut S,
@@ -163,7 +165,8 @@ impl ConnectionSlot {
         let heard = tokio::select! {
             biased;
             () = self.evicted() => {
-                self.limiter.refuse(Reason::Crowded, self.from, "too many unauthenticated connections are open");
+                self.limiter.refuse(Reason::Crowded, self.from, "too many unauthenticated connections are \
+                     open");
                 return Ok(None);
             }
             heard = timeout(HANDSHAKE_TIMEOUT, handshake::accept(stream, secrets, nonce, extension)) => heard,

@@ -1,7 +1,8 @@
 //! Framing: messages between nodes are split into checksummed frames of at most 256 KiB (R21).
 //!
-//! A message of several frames starts with its total length, so that the receiver allocates once. Neither side keeps a second copy of a
-//! large message: the sender splits it while writing, and the receiver reassembles it in place.
+//! A message of several frames starts with its total length, so that the receiver allocates once. Neither
+//! side keeps a second copy of a large message: the sender splits it while writing, and the receiver
+//! reassembles it in place.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -54,7 +55,8 @@ impl Framer {
         Self { left: total, total: (total > FRAME_BYTES_MAX).then_some(total as u64), begun: false }
     }
 
-    /// Appends the next frame to `out`, taking bytes from `rest` and then from `more`. Returns false if the message is complete.
+    /// Appends the next frame to `out`, taking bytes from `rest` and then from `more`. Returns false if the
+    /// message is complete.
     fn next<'a>(
         &mut self,
         out: &mut Vec<u8>,
@@ -105,7 +107,8 @@ pub(crate) async fn read_small<R: AsyncRead + Unpin>(io: &mut R, limit: usize) -
 pub(crate) struct MessageWriter<W> {
     io: W,
     buf: Vec<u8>,
-    /// Large messages, which are framed while they are written. Each has the offset in `buf` at which it belongs.
+    /// Large messages, which are framed while they are written. Each has the offset in `buf` at which it
+    /// belongs.
     large: VecDeque<(usize, Vec<Bytes>)>,
     large_bytes: usize,
     timeline: Option<TimelineGuard>,
@@ -233,8 +236,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         self.limit = limit;
     }
 
-    /// Charges large messages to `budget`. With `waits`, they are read only when memory is available. Never set that for traffic that is
-    /// needed to free memory.
+    /// Charges large messages to `budget`. With `waits`, they are read only when memory is available. Never
+    /// set that for traffic that is needed to free memory.
     pub(crate) fn set_budget(&mut self, budget: Budget, waits: bool) {
         self.budget = Some(budget);
         self.waits = waits;

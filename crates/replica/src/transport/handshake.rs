@@ -1,4 +1,5 @@
-//! The handshake of the cluster bus. Both ends prove that they know the cluster secret before they accept any other message.
+//! The handshake of the cluster bus. Both ends prove that they know the cluster secret before they accept any
+//! other message.
 //!
 //! ```text
 //! caller                                        acceptor
@@ -8,12 +9,14 @@
 //!                                              ◀──  Welcome: credentials or a refusal, the acceptor's tag
 //! ```
 //!
-//! A tag is an HMAC-SHA256, keyed with the secret, over the sender's role and the whole handshake so far: protocol version, cluster, both
-//! nodes, class, both nonces, and the data sent with the tag. So a tag can neither be reflected nor replayed on another connection. The
-//! caller proves itself first, so an unauthenticated caller learns nothing.
+//! A tag is an HMAC-SHA256, keyed with the secret, over the sender's role and the whole handshake so far:
+//! protocol version, cluster, both nodes, class, both nonces, and the data sent with the tag. So a tag can
+//! neither be reflected nor replayed on another connection. The caller proves itself first, so an
+//! unauthenticated caller learns nothing.
 //!
-//! During a rotation of the secret ([`super::keyring`]) the caller sends a second tag, made with the next secret, after its proof. The
-//! acceptor responds with a secret that both know. A version without rotation ignores the second tag.
+//! During a rotation of the secret ([`super::keyring`]) the caller sends a second tag, made with the next
+//! secret, after its proof. The acceptor responds with a secret that both know. A version without rotation
+//! ignores the second tag.
 //!
 //! The handshake neither authenticates nor encrypts the traffic that follows it.
 
@@ -155,8 +158,9 @@ pub(crate) struct PeerInfo {
     pub(crate) extension: Option<HelloExtension>,
 }
 
-/// Runs the calling side. On success the peer has proven that it knows the secret, and has sent its credentials or a refusal. Otherwise the
-/// error is a [`Denied`] or an I/O error. `secrets` are the current secret and, during a rotation, the next one.
+/// Runs the calling side. On success the peer has proven that it knows the secret, and has sent its
+/// credentials or a refusal. Otherwise the error is a [`Denied`] or an I/O error. `secrets` are the current
+/// secret and, during a rotation, the next one.
 pub(crate) async fn call<S>(
     stream: &mut S,
     secrets: &[Secret],
@@ -180,12 +184,15 @@ where
     send(stream, &proof).await?;
     match decode(&receive(stream).await?)? {
         Welcome::Proven { answer, tag }
-            if secrets.iter().any(|secret| verify_tag(&tag, secret, ACCEPTOR, &[&hello, &challenge, &proof, &encode(&answer)])) =>
+            if secrets.iter().any(|secret| {
+                verify_tag(&tag, secret, ACCEPTOR, &[&hello, &challenge, &proof, &encode(&answer)])
+            }) =>
         {
             Ok(answer.map(|credentials| PeerInfo { credentials, extension: their_tail }))
         }
         Welcome::Proven { .. } => Err(Denied::unproven(
-            "it does not prove that it knows the cluster secret: another process is listening there or intercepting the connection"
+            "it does not prove that it knows the cluster secret: another process is listening there or \
+             intercepting the connection"
                 .to_owned(),
         )),
         Welcome::WrongSecret => Err(Denied::unproven(WRONG_SECRET.to_owned())),
@@ -193,9 +200,9 @@ where
 }
 
 /// The message for the operator of a node with the wrong secret.
-const WRONG_SECRET: &str = "it has another cluster secret than this node. The secret is the file cluster-secret in the data \
-    directory of each member: copy it from there, and pass the copy with --cluster-secret-file (on a member with a \
-    wrong secret, remove that file first)";
+const WRONG_SECRET: &str = "it has another cluster secret than this node. The secret is the file \
+     cluster-secret in the data directory of each member: copy it from there, and pass the copy with \
+     --cluster-secret-file (on a member with a wrong secret, remove that file first)";
 
 /// An authenticated caller that awaits the response.
 pub(crate) struct AuthenticatedCaller {
@@ -268,7 +275,8 @@ pub fn handshake_refusal(why: &str) -> Vec<u8> {
     wire
 }
 
-/// Parses a `Hello`. The magic and the version are checked first, because the rest may differ between versions.
+/// Parses a `Hello`. The magic and the version are checked first, because the rest may differ between
+/// versions.
 fn parse(first: &[u8]) -> Result<Hello, (HandshakeError, String)> {
     let malformed = |why: &str| (HandshakeError::Malformed(why.to_owned()), why.to_owned());
     let stranger = || malformed("this is the cluster bus of a Quorate node, not a port for clients");

@@ -1,4 +1,5 @@
-//! The message with which two nodes compare their histories. It is sent at every cluster version, to binaries that support version 9.
+//! The message with which two nodes compare their histories. It is sent at every cluster version, to binaries
+//! that support version 9.
 
 use std::io;
 use std::time::Duration;
@@ -51,7 +52,8 @@ pub(crate) struct HistoryReport {
     /// See [`Identity::bus_cluster`]. Only the histories of one timeline must agree.
     pub(crate) bus_cluster: u64,
     pub(crate) runs: RunHistory,
-    /// A [summary](crate::identity::position) of its committed entries, or of the whole log of a leader or a candidate.
+    /// A [summary](crate::identity::position) of its committed entries, or of the whole log of a leader or a
+    /// candidate.
     pub(crate) positions: Vec<Position>,
     pub(crate) quorum: QuorumState,
     /// `None` if the receiver is not one of its members.

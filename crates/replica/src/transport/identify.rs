@@ -1,8 +1,9 @@
 //! The identify request: asks which node is at an address. Any caller that knows the secret gets a response.
 //!
-//! It decides which of two runs of one data directory is the member: the one that responds at the address in the membership (R5). So a copy
-//! that is started elsewhere displaces no member. The caller's own identity is not checked, because two freshly started nodes would
-//! otherwise query each other for ever. [`crate::raft::peer_discovery`] uses the request too.
+//! It decides which of two runs of one data directory is the member: the one that responds at the address in
+//! the membership (R5). So a copy that is started elsewhere displaces no member. The caller's own identity is
+//! not checked, because two freshly started nodes would otherwise query each other for ever.
+//! [`crate::raft::peer_discovery`] uses the request too.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,7 +19,8 @@ use crate::codec::{decode, encode};
 use crate::identity::credentials::{Credentials, HelloExtension};
 use crate::types::NodeId;
 
-/// A node that does not respond within this time is dead or partitioned. The connection that triggered the check waits meanwhile.
+/// A node that does not respond within this time is dead or partitioned. The connection that triggered the
+/// check waits meanwhile.
 pub(crate) const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for peer discovery, where no connection waits.
 pub(crate) const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,7 +52,8 @@ pub(crate) async fn send<S: AsyncWrite + Unpin>(stream: &mut S, message: &[u8]) 
 }
 
 impl Peers {
-    /// Identifies the node at `addr`, tells it this node's address `own`, and learns the member addresses that it knows.
+    /// Identifies the node at `addr`, tells it this node's address `own`, and learns the member addresses
+    /// that it knows.
     pub(crate) async fn exchange_addrs(&self, addr: &str, own: &str) -> io::Result<Credentials> {
         let asked = async {
             let (there, mut stream) = self.dialer.identify(0, addr).await?;
@@ -62,7 +65,8 @@ impl Peers {
         timeout(DISCOVERY_TIMEOUT, asked).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Records candidate addresses that another node reported. They are not trusted: the node at each is identified first.
+    /// Records candidate addresses that another node reported. They are not trusted: the node at each is
+    /// identified first.
     pub(crate) fn add_reported_addrs(&self, more: Vec<String>) {
         let mut places = self.reported_addrs.lock().expect("not poisoned");
         for place in more.into_iter().filter(|place| place.len() <= ADDRESS_BYTES_MAX) {

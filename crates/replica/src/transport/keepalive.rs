@@ -1,5 +1,5 @@
-//! TCP keepalive settings of the cluster bus. They detect a peer that vanished without closing its connections, as after a power or network
-//! failure.
+//! TCP keepalive settings of the cluster bus. They detect a peer that vanished without closing its
+//! connections, as after a power or network failure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,15 +20,16 @@ const fn liveness(unacknowledged: Duration) -> Keepalive {
 }
 
 impl Class {
-    /// The settings for an outgoing connection. A peer that stops reading may only be waiting for its disk or for memory, so the timeout
-    /// depends on the class.
+    /// The settings for an outgoing connection. A peer that stops reading may only be waiting for its disk or
+    /// for memory, so the timeout depends on the class.
     pub(crate) fn liveness(self) -> Keepalive {
         liveness(match self {
             // The peer always reads these immediately.
             Self::Control | Self::Join => Duration::from_secs(3),
             // Replication also has its own timeout, `STALL_TIMEOUT` in `raft/network.rs`.
             Self::Log => Duration::from_secs(10),
-            // No timeout: these stay unread while the peer is out of memory (R21). The gateway node has its own timeout.
+            // No timeout: these stay unread while the peer is out of memory (R21). The gateway node has its
+            // own timeout.
             Self::Forward | Self::Messages => Duration::ZERO,
             Self::Snapshot | Self::NonHosting => Duration::from_secs(30),
         })

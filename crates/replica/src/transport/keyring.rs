@@ -1,7 +1,8 @@
 //! The cluster secrets that a running node proves and accepts: one, or two during a rotation.
 //!
-//! The operator rotates the secret with two files in the data directory. While `cluster-secret.next` exists, the node uses both secrets.
-//! Renaming that file to `cluster-secret` retires the old one, and closes the connections that were authenticated with it.
+//! The operator rotates the secret with two files in the data directory. While `cluster-secret.next` exists,
+//! the node uses both secrets. Renaming that file to `cluster-secret` retires the old one, and closes the
+//! connections that were authenticated with it.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -54,7 +55,8 @@ impl Keyring {
         until(&self.0.changed, || !self.0.secrets.lock().expect("not poisoned").contains(secret)).await;
     }
 
-    /// Reads both files again. Returns whether a rotation is in progress. After an error the keyring is unchanged. Blocks.
+    /// Reads both files again. Returns whether a rotation is in progress. After an error the keyring is
+    /// unchanged. Blocks.
     pub(crate) fn reload(&self, env: &Env, identity: &Identity) -> io::Result<bool> {
         let (dir, held) = (identity.dir(), self.secrets());
         // In this order a rename between the two reads cannot hide the next secret.
@@ -64,7 +66,8 @@ impl Keyring {
             Some(stored) if held.contains(&stored) || next.as_ref() == Some(&stored) => stored,
             Some(_) => {
                 return Err(io::Error::other(format!(
-                    "{} has changed, but this node has not read that secret from {} before: restore the file, or copy it to {1}",
+                    "{} has changed, but this node has not read that secret from {} before: restore the \
+                     file, or copy it to {1}",
                     path.display(),
                     next_path.display()
                 )));

@@ -116,13 +116,15 @@ pub(crate) enum Request {
     Region(RegionRequest),
     /// A query of the console. Since cluster version 7.
     Monitor(String),
-    /// Requests the digest of the contents for a comparison. Only for binaries that support cluster version 8.
+    /// Requests the digest of the contents for a comparison. Only for binaries that support cluster
+    /// version 8.
     ContentsAt(LogPoint),
     /// Only for binaries that support cluster version 8.
     SnapshotPhase,
     /// Since cluster version 8.
     Cursor(CursorRequest),
-    /// Reports the caller's history, and requests that of the node. Only for binaries that support cluster version 9.
+    /// Reports the caller's history, and requests that of the node. Only for binaries that support cluster
+    /// version 9.
     History(Box<HistoryReport>),
     /// Replaces `Vote` and `PreVote` between binaries that support cluster version 9.
     Campaign {
@@ -133,7 +135,8 @@ pub(crate) enum Request {
     },
     /// The last entry that log compaction has removed. Only for binaries that support cluster version 9.
     LastPurged,
-    /// Asks how far the node is with this entry, for a discard. Only for binaries that support cluster version 9.
+    /// Asks how far the node is with this entry, for a discard. Only for binaries that support cluster
+    /// version 9.
     EntryState(u64),
     /// Only for binaries that support cluster version 9.
     Search(SearchRequest),
@@ -286,7 +289,8 @@ pub(crate) enum SnapshotPhase {
     Writing,
 }
 
-/// An applied entry. The running digest distinguishes it from an entry of another history with the same index.
+/// An applied entry. The running digest distinguishes it from an entry of another history with the same
+/// index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogPoint {
     pub(crate) index: u64,
@@ -340,7 +344,8 @@ pub enum Admin {
     Transfer(Option<NodeId>),
     /// Updates the addresses of a member that has restarted with new ones.
     Readdress(NodeId, Member),
-    /// Reports the cluster version and the next upgrade step, or raises the version. Since cluster version 6 (R86).
+    /// Reports the cluster version and the next upgrade step, or raises the version. Since cluster version 6
+    /// (R86).
     Upgrade {
         /// Raise the version immediately.
         now: bool,
@@ -397,7 +402,8 @@ pub(crate) enum Response {
     /// The shard rejects the caller.
     ShardRefused(Refusal),
     HotKeys(Vec<HotKeySample>),
-    /// The index that the response is valid for and, if settings or users have changed, a metadata-only snapshot.
+    /// The index that the response is valid for and, if settings or users have changed, a metadata-only
+    /// snapshot.
     Metadata(u64, Option<Vec<u8>>),
     CopyStatus(CopyStatus),
     /// A running digest, unless the node does not have it.
@@ -454,7 +460,8 @@ pub(crate) struct SnapshotHeader {
     pub(crate) bytes: u64,
 }
 
-/// Why a log may lack entries that it acknowledged; see `quorate_log::Recovery`. A log without any doubt is *trusted*.
+/// Why a log may lack entries that it acknowledged; see `quorate_log::Recovery`. A log without any doubt is
+/// *trusted*.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LogDoubts {
     /// The last group commit before an operating system crash is incomplete or damaged.
@@ -470,8 +477,8 @@ pub struct LogDoubts {
 }
 
 impl LogDoubts {
-    /// The doubts that follow from a log's recovery. Corruption of durable entries is not among them, because a node does not start
-    /// until that is repaired.
+    /// The doubts that follow from a log's recovery. Corruption of durable entries is not among them, because
+    /// a node does not start until that is repaired.
     #[must_use]
     pub fn of(recovery: &quorate_log::Recovery) -> Self {
         Self {

@@ -1,9 +1,10 @@
 //! The cluster bus: the transport between nodes (R20, R21).
 //!
-//! Each class of traffic has its own connection between two nodes, so that neither a large entry nor a snapshot delays a heartbeat:
-//! [`Class::Control`] (votes, heartbeats, read index), [`Class::Log`] (replication), [`Class::Forward`] (batches for the leader),
-//! [`Class::Snapshot`] and [`Class::Messages`] (Pub/Sub). All shards share the control connection. Every connection starts with a
-//! handshake, in which both ends prove that they know the cluster secret and are the members that they claim to be (R5).
+//! Each class of traffic has its own connection between two nodes, so that neither a large entry nor a
+//! snapshot delays a heartbeat: [`Class::Control`] (votes, heartbeats, read index), [`Class::Log`]
+//! (replication), [`Class::Forward`] (batches for the leader), [`Class::Snapshot`] and [`Class::Messages`]
+//! (Pub/Sub). All shards share the control connection. Every connection starts with a handshake, in which
+//! both ends prove that they know the cluster secret and are the members that they claim to be (R5).
 //!
 //! | module | purpose |
 //! |---|---|
@@ -67,7 +68,8 @@ pub(crate) use quorate_bus::greeting::{HANDSHAKE_BYTES_MAX, MAGIC};
 pub(crate) use shutdown::Shutdown;
 pub use subscribers::{ClusterSubscribers, CountsByName, SubscriptionKind};
 
-/// Changes with every incompatible change of the messages. Nodes with different protocol versions reject each other.
+/// Changes with every incompatible change of the messages. Nodes with different protocol versions reject each
+/// other.
 pub(crate) const PROTOCOL_VERSION: u16 = 5;
 /// The maximum message size for a node that is not a member yet.
 pub(crate) const JOIN_BYTES_MAX: usize = 64 << 10;

@@ -1,7 +1,8 @@
 //! How long the peers have promised not to vote, which limits the leader lease (R3).
 //!
-//! With each acknowledgement, a node promises not to vote for its own `election-timeout-max`. That can change at each restart, so a promise
-//! belongs to a run. Every release reports it in its probes. A run that has not been probed yet promises nothing.
+//! With each acknowledgement, a node promises not to vote for its own `election-timeout-max`. That can change
+//! at each restart, so a promise belongs to a run. Every release reports it in its probes. A run that has not
+//! been probed yet promises nothing.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -97,7 +98,8 @@ impl PeerPromises {
         }
     }
 
-    /// How often the lease may have become shorter. Read it before [`Self::lease`]: a lease check is valid only if it did not change.
+    /// How often the lease may have become shorter. Read it before [`Self::lease`]: a lease check is valid
+    /// only if it did not change.
     pub(crate) fn changes(&self) -> u64 {
         self.changes.load(Ordering::SeqCst)
     }

@@ -1,5 +1,5 @@
-//! Sends Pub/Sub messages to the other nodes, in order and at most once (R18). Publishing never waits for another node: messages that a
-//! peer does not read in time are dropped and counted.
+//! Sends Pub/Sub messages to the other nodes, in order and at most once (R18). Publishing never waits for
+//! another node: messages that a peer does not read in time are dropped and counted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -19,13 +19,15 @@ use crate::types::NodeId;
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// The overhead charged per message, in addition to its bytes.
 pub(crate) const MESSAGE_OVERHEAD: usize = 64;
-/// The delay before reconnecting to an unreachable peer. If the peer is still unreachable, the queued messages are dropped.
+/// The delay before reconnecting to an unreachable peer. If the peer is still unreachable, the queued
+/// messages are dropped.
 const RECONNECT_DELAY: std::time::Duration = std::time::Duration::from_millis(20);
 
 /// A Pub/Sub message that a client has published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Publication {
-    /// For each shard, an index at or after the publisher's last write. A node delivers the message only after it has applied these (R41).
+    /// For each shard, an index at or after the publisher's last write. A node delivers the message only
+    /// after it has applied these (R41).
     pub after: Vec<u64>,
     /// Whether the channel is a shard channel (SPUBLISH).
     pub sharded: bool,
@@ -36,7 +38,8 @@ pub struct Publication {
 }
 
 const HEAD_LEN: usize = 8 + 1 + 4;
-/// A flag in the ninth byte. The value 2 there marks a subscriber count (`subscribers.rs`) instead of a message.
+/// A flag in the ninth byte. The value 2 there marks a subscriber count (`subscribers.rs`) instead of a
+/// message.
 const SHARDED: u8 = 1;
 /// A flag in the ninth byte: the indexes of the other shards precede the channel name.
 const HAS_OTHERS: u8 = 4;
@@ -111,7 +114,8 @@ impl Publisher {
         }
     }
 
-    /// The number of dropped messages, counted once per member. Messages lost with a broken connection are not included.
+    /// The number of dropped messages, counted once per member. Messages lost with a broken connection are
+    /// not included.
     pub(crate) fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }

@@ -131,7 +131,8 @@ pub enum RegionRequest {
         /// Whether no operator has asked for it.
         is_automatic: bool,
     },
-    /// Announces the caller's timeline, and requests a [`NodeReport`]. Sent only to binaries that support cluster version 8.
+    /// Announces the caller's timeline, and requests a [`NodeReport`]. Sent only to binaries that support
+    /// cluster version 8.
     Announce(Box<Announcement>),
 }
 

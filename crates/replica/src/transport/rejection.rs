@@ -33,7 +33,8 @@ impl Rejection {
         self.is_by_identity.store(error.is_some_and(Denied::is_proven), Ordering::Relaxed);
         let mut failures = self.failures.lock().expect("not poisoned");
         match error {
-            // The TLS layer reports this kind, too. A member that has proven the secret states reasons that have their own warnings.
+            // The TLS layer reports this kind, too. A member that has proven the secret states reasons that
+            // have their own warnings.
             Some(error) if error.kind() == io::ErrorKind::PermissionDenied && !Denied::is_proven(error) => {
                 let last = Instant::now();
                 let earlier = failures.as_ref().filter(|earlier| earlier.last.elapsed() < RECENT);

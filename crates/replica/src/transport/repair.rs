@@ -1,7 +1,8 @@
 //! Repair requests: a starting node asks a peer for a good copy of what it has found damaged.
 //!
-//! Each request has its own connection. The response is an optional length, followed by that many bytes in several messages. Any caller
-//! with the cluster's secret is served, because neither side may have started Raft.
+//! Each request has its own connection. The response is an optional length, followed by that many bytes in
+//! several messages. Any caller with the cluster's secret is served, because neither side may have started
+//! Raft.
 
 use std::io;
 use std::time::Duration;
@@ -37,11 +38,13 @@ pub(crate) enum RepairRequest {
     Entry { shard: u32, index: u64, term: u64 },
     /// A snapshot file that covers at least this index. For a witness it is metadata-only.
     Snapshot { shard: u32, index: u64, is_for_witness: bool },
-    /// One byte for each shard: 1 if the responding node has every committed entry, whatever the caller's log contains.
+    /// One byte for each shard: 1 if the responding node has every committed entry, whatever the caller's log
+    /// contains.
     MayDiscard,
     /// The summary of the committed entries. Only for binaries that support cluster version 9.
     History { shard: u32 },
-    /// Committed entries after this one, in the format of the log archive, for a backup. From cluster version 9 on.
+    /// Committed entries after this one, in the format of the log archive, for a backup. From cluster version
+    /// 9 on.
     LogAfter { shard: u32, index: u64, term: u64 },
 }
 

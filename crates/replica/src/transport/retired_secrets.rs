@@ -1,7 +1,8 @@
 //! The cluster secrets that rotations have replaced (R194).
 //!
-//! Nodes that a recovery has given up miss a rotation, and must still be fenced. So a node announces its timeline to them with the retired
-//! secrets. It accepts no connection with such a secret, and acts on no response.
+//! Nodes that a recovery has given up miss a rotation, and must still be fenced. So a node announces its
+//! timeline to them with the retired secrets. It accepts no connection with such a secret, and acts on no
+//! response.
 
 use std::io;
 use std::path::Path;
@@ -39,7 +40,8 @@ pub(super) fn record(env: &Env, dir: &Path, secret: &Secret) -> io::Result<()> {
 }
 
 impl Dialer {
-    /// Sends a request with the first retired secret that the node at `addr` knows, if there is one, and discards the response.
+    /// Sends a request with the first retired secret that the node at `addr` knows, if there is one, and
+    /// discards the response.
     pub(crate) async fn notify_with_retired_secret(&self, addr: &str, request: &Request) -> io::Result<()> {
         let in_use = self.keyring.secrets();
         for secret in read(&self.env, self.identity.dir()).iter().filter(|secret| !in_use.contains(secret)) {

@@ -7,8 +7,9 @@ use quorate_env::Instant;
 
 /// The estimate is the median of this many samples, so that a single delayed response has no effect.
 const SAMPLES: usize = 5;
-/// Responses that arrive within this time are one sample. After a stall of either node or of the link, all outstanding responses arrive
-/// together. As separate samples they would be the median, and the stall would prolong the next election.
+/// Responses that arrive within this time are one sample. After a stall of either node or of the link, all
+/// outstanding responses arrive together. As separate samples they would be the median, and the stall would
+/// prolong the next election.
 const BURST: Duration = Duration::from_millis(20);
 /// A peer counts as unreachable if a request has no response for this long, or for several round trips.
 const OVERDUE: Duration = Duration::from_millis(200);
@@ -70,8 +71,9 @@ impl RoundTripEstimator {
         state.median().filter(|_| is_there)
     }
 
-    /// Whether a probe is due. If so, the caller must send it. The interval is 100 ms while there are too few samples or an outlier, so
-    /// that the outliers of several stalls do not add up. It is 1 s otherwise, and while the peer is unreachable.
+    /// Whether a probe is due. If so, the caller must send it. The interval is 100 ms while there are too few
+    /// samples or an outlier, so that the outliers of several stalls do not add up. It is 1 s otherwise, and
+    /// while the peer is unreachable.
     pub(crate) fn is_due(&self) -> bool {
         let mut state = self.0.lock().expect("not poisoned");
         let needs_samples = (state.times.len() < SAMPLES || state.has_outlier()) && !state.is_lost;

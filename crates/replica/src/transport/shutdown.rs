@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// The shutdown signal. It wakes tasks in the order in which they started to wait; tokio's `watch` would use a random order.
+/// The shutdown signal. It wakes tasks in the order in which they started to wait; tokio's `watch` would use
+/// a random order.
 #[derive(Clone, Default)]
 pub(crate) struct Shutdown(Arc<Shared>);
 

@@ -1,7 +1,8 @@
-//! Replicates subscriber counts between nodes, so that PUBLISH and PUBSUB count the subscribers of the whole cluster (R18).
+//! Replicates subscriber counts between nodes, so that PUBLISH and PUBSUB count the subscribers of the whole
+//! cluster (R18).
 //!
-//! Each node notifies the others whenever its count for a channel or pattern changes. A publisher therefore never waits for other nodes,
-//! and gets the count that is known locally at that moment.
+//! Each node notifies the others whenever its count for a channel or pattern changes. A publisher therefore
+//! never waits for other nodes, and gets the count that is known locally at that moment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -175,7 +176,8 @@ impl ClusterSubscribers {
         }
     }
 
-    /// Registers a new connection on which a peer sends its counts. Its counts from earlier connections are dropped.
+    /// Registers a new connection on which a peer sends its counts. Its counts from earlier connections are
+    /// dropped.
     pub(crate) fn receive_from(&self, from: NodeId) -> CountsReceiver {
         let mut others = self.others();
         others.connections += 1;

@@ -1,7 +1,8 @@
 //! The membership of a shard, and the changes that a leader makes to it.
 //!
-//! openraft's own type would add or remove one voter in a single step. Here every change of the voters uses joint consensus, because the
-//! rules for recovering voters and for the only voter are proven for that, and older releases know no other change.
+//! openraft's own type would add or remove one voter in a single step. Here every change of the voters uses
+//! joint consensus, because the rules for recovering voters and for the only voter are proven for that, and
+//! older releases know no other change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -131,7 +132,8 @@ impl RaftMembership for Membership {
     }
 }
 
-/// A change that a leader makes. openraft refuses one that would leave no voter, or a voter that is not a member.
+/// A change that a leader makes. openraft refuses one that would leave no voter, or a voter that is not a
+/// member.
 #[derive(Debug)]
 pub(crate) enum MembershipChange {
     /// Adds a learner, unless the node is a member.

@@ -1,4 +1,5 @@
-//! The types that openraft is instantiated with. There is only one instantiation, so no code above this module is generic.
+//! The types that openraft is instantiated with. There is only one instantiation, so no code above this
+//! module is generic.
 //!
 //! `membership` has the voters and the members of a shard, and `responder` reports the outcome of a proposal.
 
@@ -111,7 +112,8 @@ impl Batch {
         Self { bytes, checksum: None }
     }
 
-    /// Computes the checksum of a large batch in steps. The log would compute it in openraft's task, and delay heartbeats (R20).
+    /// Computes the checksum of a large batch in steps. The log would compute it in openraft's task, and
+    /// delay heartbeats (R20).
     pub(crate) async fn compute_checksum(&mut self) {
         const STEP_BYTES: usize = 4 << 20;
         if self.bytes.len() > STEP_BYTES {

@@ -4,8 +4,8 @@ use openraft::RaftTypeConfig;
 
 /// Called with the outcome of a proposal.
 ///
-/// The gateway node learns of success from its own apply. It needs this callback only to learn at once that the leader rejected a batch
-/// before appending it.
+/// The gateway node learns of success from its own apply. It needs this callback only to learn at once that
+/// the leader rejected a batch before appending it.
 pub(crate) struct Responder<T>(Box<dyn FnOnce(T) + Send>);
 
 impl<T> Responder<T> {

@@ -1,10 +1,11 @@
 //! Adaptive batching: delays the next batch briefly for the clients that have just received their replies.
 //!
-//! A client that sends one write after another returns a few microseconds after its reply. If the next batch left at once, half of the
-//! clients would always wait for the other half's batch, and the same commands would need twice as many entries. So the batch waits for
-//! those clients: while they keep arriving, for at most about the time that a batch takes, and only if they returned promptly in the recent
-//! past (anticipatory scheduling; Iyer and Druschel, SOSP 2001). A single client never waits. Nor does any client if an entry costs no
-//! wake-up (`Log::appends_inline`).
+//! A client that sends one write after another returns a few microseconds after its reply. If the next batch
+//! left at once, half of the clients would always wait for the other half's batch, and the same commands
+//! would need twice as many entries. So the batch waits for those clients: while they keep arriving, for at
+//! most about the time that a batch takes, and only if they returned promptly in the recent past
+//! (anticipatory scheduling; Iyer and Druschel, SOSP 2001). A single client never waits. Nor does any client
+//! if an entry costs no wake-up (`Log::appends_inline`).
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ const PROBE: usize = 32;
 
 /// Decides how long the next batch waits for returning clients.
 pub(crate) struct BatchPacer {
-    /// The share of clients expected to return in time, in thousandths. It rises slowly while they do, and falls quickly when they do not.
+    /// The share of clients expected to return in time, in thousandths. It rises slowly while they do, and
+    /// falls quickly when they do not.
     returning: usize,
     wait: Option<Wait>,
 }

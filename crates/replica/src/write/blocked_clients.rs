@@ -1,8 +1,9 @@
 //! This node's clients that are blocked on keys (R17).
 //!
-//! A blocked command is part of the replicated state, and a log entry serves it. This table only maps each blocked command to its
-//! connection. It also unblocks commands that time out or lose their client. It does that through the log, so that on every replica the
-//! command either was served first or consumes nothing. A client gets exactly one reply, from apply.
+//! A blocked command is part of the replicated state, and a log entry serves it. This table only maps each
+//! blocked command to its connection. It also unblocks commands that time out or lose their client. It does
+//! that through the log, so that on every replica the command either was served first or consumes nothing. A
+//! client gets exactly one reply, from apply.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,7 +54,8 @@ impl BlockedClientTable {
     /// Registers a command that has blocked. `client` gets the reply. A `timeout_ms` of 0 means no timeout.
     pub(crate) fn block(&mut self, id: BlockedId, client: Option<Rc<dyn Client>>, timeout_ms: u64) {
         let now = Instant::now();
-        // Without a client, unblock the command as soon as possible. It consumes nothing unless it is served first.
+        // Without a client, unblock the command as soon as possible. It consumes nothing unless it is served
+        // first.
         let ends = client
             .as_ref()
             .map_or(Some(UnblockReason::Timeout), |client| client.on_block(id, timeout_ms > 0));
@@ -70,7 +72,8 @@ impl BlockedClientTable {
         self.open.contains_key(&id)
     }
 
-    /// Called by apply to serve a command. `run` writes the reply, or returns false if the command stays blocked.
+    /// Called by apply to serve a command. `run` writes the reply, or returns false if the command stays
+    /// blocked.
     pub(crate) fn serve(&mut self, id: BlockedId, index: u64, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
         let client = self.open.get(&id).and_then(|open| open.client.clone());
         let Some(client) = client else {
@@ -103,7 +106,8 @@ impl BlockedClientTable {
         None
     }
 
-    /// Marks that data is ready for a command. The next iteration fetches it once, unless the command is being unblocked (R57).
+    /// Marks that data is ready for a command. The next iteration fetches it once, unless the command is
+    /// being unblocked (R57).
     pub(crate) fn mark_ready(&mut self, id: BlockedId) {
         if let Some(open) = self.open.get(&id)
             && !open.is_ending
@@ -113,7 +117,8 @@ impl BlockedClientTable {
         }
     }
 
-    /// Sends the pending fetch requests. `ask` submits one for the given internal client, and returns false if it cannot.
+    /// Sends the pending fetch requests. `ask` submits one for the given internal client, and returns false
+    /// if it cannot.
     pub(crate) fn fetch(&mut self, mut ask: impl FnMut(Rc<dyn Client>, BlockedId) -> bool) {
         for id in std::mem::take(&mut self.ready) {
             let Some(open) = self.open.get(&id) else { continue };
@@ -156,7 +161,8 @@ impl BlockedClientTable {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// Sends the unblock requests that are due. `ask` submits one for the given internal client, and returns false if it cannot.
+    /// Sends the unblock requests that are due. `ask` submits one for the given internal client, and returns
+    /// false if it cannot.
     pub(crate) fn send_unblocks(
         &mut self,
         mut ask: impl FnMut(Rc<dyn Client>, BlockedId, UnblockReason) -> bool,
@@ -180,7 +186,8 @@ impl BlockedClientTable {
         }
     }
 
-    /// Retries failed requests. A client whose unblock request failed gets UNKNOWN at once, because its command may have been served.
+    /// Retries failed requests. A client whose unblock request failed gets UNKNOWN at once, because its
+    /// command may have been served.
     pub(crate) fn retry_failed(&mut self, index: u64) {
         for id in self.failed_fetches.take() {
             self.mark_ready(id);
@@ -194,8 +201,9 @@ impl BlockedClientTable {
         }
     }
 
-    /// Reconciles the table with the blocked commands of a snapshot that replaced entries. Commands missing from it got a reply that is now
-    /// lost, and fail with UNKNOWN. Commands that only the snapshot has are without a client, and are unblocked.
+    /// Reconciles the table with the blocked commands of a snapshot that replaced entries. Commands missing
+    /// from it got a reply that is now lost, and fail with UNKNOWN. Commands that only the snapshot has are
+    /// without a client, and are unblocked.
     pub(crate) fn reconcile(&mut self, waiters: &[BlockedId], index: u64) {
         let waiters: BTreeSet<_> = waiters.iter().copied().collect();
         let gone: Vec<_> = self.open.keys().copied().filter(|id| !waiters.contains(id)).collect();

@@ -18,7 +18,8 @@ pub(crate) fn put(out: &mut Vec<u8>, db: usize, args: &[&[u8]]) {
     }
 }
 
-/// Decodes the command at the start of `bytes`, which [`put`] encoded. Returns its database, its arguments and the remaining bytes.
+/// Decodes the command at the start of `bytes`, which [`put`] encoded. Returns its database, its arguments
+/// and the remaining bytes.
 #[inline]
 pub(crate) fn take(bytes: &[u8]) -> (usize, Args<'_>, &[u8]) {
     let mut rest = bytes;
@@ -50,7 +51,8 @@ pub(crate) fn has_command(bytes: &[u8]) -> bool {
     length(4).filter(|count| *count > 0).and_then(end).is_some_and(|end| end <= bytes.len())
 }
 
-/// A queue of commands. Its buffers are limited in size, because reallocating a huge one would block the thread (R20).
+/// A queue of commands. Its buffers are limited in size, because reallocating a huge one would block the
+/// thread (R20).
 #[derive(Default)]
 pub struct CommandBuffer {
     buffers: VecDeque<Vec<u8>>,

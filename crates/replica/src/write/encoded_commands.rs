@@ -24,8 +24,9 @@ impl EncodedCommands {
         self.is_write.push(true);
     }
 
-    /// Adds a command of a run that has writes, for one of several logs. A command that meets a lock there must stop the later ones
-    /// (R40), and so must a read (R41). The reads so far therefore become elements of the entry too.
+    /// Adds a command of a run that has writes, for one of several logs. A command that meets a lock there
+    /// must stop the later ones (R40), and so must a read (R41). The reads so far therefore become elements
+    /// of the entry too.
     #[inline]
     pub fn tie(&mut self, user: u64, db: usize, args: &[&[u8]]) {
         if !std::mem::replace(&mut self.are_tied, true) {

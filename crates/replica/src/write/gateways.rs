@@ -25,8 +25,8 @@ impl GatewayMonitor {
         *self = Self::default();
     }
 
-    /// Returns the nodes in `waiting`, given as ID and start count, that are gone: they are not members, their processes have exited
-    /// (`down`), or they have been silent for longer than `max_wait`.
+    /// Returns the nodes in `waiting`, given as ID and start count, that are gone: they are not members,
+    /// their processes have exited (`down`), or they have been silent for longer than `max_wait`.
     pub(crate) fn gone(
         &mut self,
         waiting: Vec<(NodeId, u64)>,

@@ -1,11 +1,12 @@
 //! Enforces `maxmemory` on the leader (R12).
 //!
-//! Before it sends a batch, the leader compares its memory usage with the limit. Above the limit it picks keys and evicts them with an
-//! entry that names them. If no key can be evicted, it sets `memory_short` in the batch header, and every replica refuses the commands that
-//! may need memory. The memory of other nodes plays no part.
+//! Before it sends a batch, the leader compares its memory usage with the limit. Above the limit it picks
+//! keys and evicts them with an entry that names them. If no key can be evicted, it sets `memory_short` in
+//! the batch header, and every replica refuses the commands that may need memory. The memory of other nodes
+//! plays no part.
 //!
-//! An active-active region evicts a key for all regions, so the session first asks the others whether they use it (R172). While it
-//! asks or is cut off, memory may exceed the limit by a margin.
+//! An active-active region evicts a key for all regions, so the session first asks the others whether they
+//! use it (R172). While it asks or is cut off, memory may exceed the limit by a margin.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -46,7 +47,8 @@ impl Memory {
         if self.limit == 0 { 0 } else { self.used.saturating_sub(self.limit) }
     }
 
-    /// The maximum number of keys evicted at a time, in addition to those that offset new writes. Picking one takes about 1 µs.
+    /// The maximum number of keys evicted at a time, in addition to those that offset new writes. Picking one
+    /// takes about 1 µs.
     fn keys_max(&self) -> usize {
         match self.tenacity {
             n @ 0..=10 => 64 + 100 * n as usize,
@@ -68,7 +70,8 @@ const MARGIN_BYTES_MIN: u64 = 16 << 20;
 /// The number of keys per eviction command.
 const KEYS_PER_COMMAND: usize = 16;
 
-/// The memory of all keyspaces of a node that is not live data. No log evicts keys for the old values of another.
+/// The memory of all keyspaces of a node that is not live data. No log evicts keys for the old values of
+/// another.
 pub type RetainedTotal = Rc<Cell<u64>>;
 
 /// One owner's part of a [`RetainedTotal`].
@@ -141,8 +144,8 @@ impl Evictor {
         }
     }
 
-    /// Checks the leader's memory, and submits eviction commands to `write` as needed. Returns true if memory is short and no key can be
-    /// evicted.
+    /// Checks the leader's memory, and submits eviction commands to `write` as needed. Returns true if memory
+    /// is short and no key can be evicted.
     pub(crate) fn check(
         &mut self,
         keyspace: &Keyspace,
@@ -175,7 +178,8 @@ impl Evictor {
                 true => tracing::warn!(
                     used = memory.used,
                     maxmemory = memory.limit,
-                    "memory is above maxmemory and no key can be evicted: refusing commands that may need more memory"
+                    "memory is above maxmemory and no key can be evicted: refusing commands that may need \
+                     more memory"
                 ),
                 false => tracing::info!("commands are no longer refused for lack of memory"),
             }
@@ -183,8 +187,8 @@ impl Evictor {
         is_short
     }
 
-    /// Whether the leader is far above its limit and has evicted nothing since. A read would now find keys that Redis would already have
-    /// evicted.
+    /// Whether the leader is far above its limit and has evicted nothing since. A read would now find keys
+    /// that Redis would already have evicted.
     pub(crate) fn is_far_above(&self) -> bool {
         self.pending.is_first.get()
     }

@@ -1,9 +1,10 @@
 //! The outbox: tracks the writes of this node's clients from the open batch to the reply.
 //!
-//! Commands that arrive while a batch is in flight collect in the next batch. Each batch carries its gateway node, start count, epoch and
-//! sequence number. Apply executes a gateway's batches in exactly that order, and each only once. So the gateway node can safely resend a
-//! batch whenever it is in doubt, to the same leader or to the next (R15). It replies to its clients from its own apply, so no reply
-//! travels between replicas.
+//! Commands that arrive while a batch is in flight collect in the next batch. Each batch carries its gateway
+//! node, start count, epoch and sequence number. Apply executes a gateway's batches in exactly that order,
+//! and each only once. So the gateway node can safely resend a batch whenever it is in doubt, to the same
+//! leader or to the next (R15). It replies to its clients from its own apply, so no reply travels between
+//! replicas.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -27,8 +28,8 @@ use crate::client::{Client, OrderedCallback};
 
 /// The maximum number of batches in flight.
 pub(crate) const IN_FLIGHT_MAX: usize = 4;
-/// While a batch is in flight, the next one is sent only if it has this many bytes. Each batch costs a wake-up and an fsync on three nodes,
-/// so a few large batches beat many small ones.
+/// While a batch is in flight, the next one is sent only if it has this many bytes. Each batch costs a
+/// wake-up and an fsync on three nodes, so a few large batches beat many small ones.
 const FOLLOW_BYTES_MIN: usize = 128 << 10;
 /// The overhead charged per item, in addition to its bytes.
 const ITEM_BYTES: usize = 64;
@@ -53,7 +54,8 @@ pub(crate) enum Item {
     Blocked,
 }
 
-/// How `FT.DROPINDEX DD` spells UNLINK in the log. Point-in-time recovery recognizes its transactions by that.
+/// How `FT.DROPINDEX DD` spells UNLINK in the log. Point-in-time recovery recognizes its transactions by
+/// that.
 pub const DELETE_DOCUMENT: &[u8] = b"unLINK";
 
 /// A command in a transaction that only the gateway node executes. It appends one reply.
@@ -75,7 +77,8 @@ pub struct WatchToken {
 #[derive(Default)]
 pub struct Transaction {
     commands: CommandBuffer,
-    /// The steps in order: `None` for a replicated command, `Some` for a command that only the gateway node executes.
+    /// The steps in order: `None` for a replicated command, `Some` for a command that only the gateway node
+    /// executes.
     steps: Vec<Option<LocalStep>>,
     watched: Watched,
     /// The total length of the watched keys.
@@ -104,7 +107,8 @@ impl Transaction {
         self.steps.push(Some(local));
     }
 
-    /// Makes the transaction conditional on the watched keys being unchanged (R16). `bytes` is their total length.
+    /// Makes the transaction conditional on the watched keys being unchanged (R16). `bytes` is their total
+    /// length.
     pub fn watch(&mut self, watched: Watched, bytes: usize) {
         (self.watched, self.watched_bytes) = (watched, bytes);
     }
@@ -128,7 +132,8 @@ impl Transaction {
         self.commands.bytes() + self.steps.len() * STEP_BYTES + watches
     }
 
-    /// Encodes the transaction as its own payload. Also returns the commands that only the gateway node executes.
+    /// Encodes the transaction as its own payload. Also returns the commands that only the gateway node
+    /// executes.
     pub async fn into_payload(self, user: u64) -> (Vec<u8>, Vec<LocalStep>) {
         let mut entry = BatchBuilder::new();
         let locals = self.put(&mut entry, user, CopyPacer::steps()).await;
@@ -181,8 +186,8 @@ impl Transaction {
     }
 }
 
-/// An internal command for the next command of its entry, as a payload with one element. It is resubmitted with that command, and stays in
-/// effect until the next announcement or the end of the entry.
+/// An internal command for the next command of its entry, as a payload with one element. It is resubmitted
+/// with that command, and stays in effect until the next announcement or the end of the entry.
 pub(crate) struct Announcement(Vec<u8>);
 
 /// The commands of one entry, and the clients that wait for them.
@@ -253,8 +258,8 @@ impl Batch {
         self.sent_term = 0;
     }
 
-    /// The error for a batch that timed out (R14). It is certainly not applied if no leader can have appended it, or if the log of every
-    /// term that it was sent for is complete without it.
+    /// The error for a batch that timed out (R14). It is certainly not applied if no leader can have appended
+    /// it, or if the log of every term that it was sent for is complete without it.
     fn failure(&self, applied_term: u64) -> Failure {
         let risk = self.risk_term.max(self.sent_term);
         let is_certain = risk == 0 || applied_term > risk || is_injected(Bug::DiscardedIsNotApplied);
@@ -266,7 +271,8 @@ impl Batch {
         (self.since, self.sent_at)
     }
 
-    /// Since when a command of this client has been waiting. The wait of a command that `follows` another starts with this batch.
+    /// Since when a command of this client has been waiting. The wait of a command that `follows` another
+    /// starts with this batch.
     pub(crate) fn waits_since(&self, client: u64, follows: bool) -> Instant {
         self.resent.get(&client).filter(|_| !follows).copied().unwrap_or(self.since)
     }
@@ -297,29 +303,32 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// The error reply. Its first word decides what client libraries do (docs/guides/clients.md). On CLUSTERDOWN they all raise an error,
-    /// and some retry automatically after a delay. So that prefix is used only for commands that were certainly not applied.
+    /// The error reply. Its first word decides what client libraries do (docs/guides/clients.md). On
+    /// CLUSTERDOWN they all raise an error, and some retry automatically after a delay. So that prefix is
+    /// used only for commands that were certainly not applied.
     #[must_use]
     pub fn error(self) -> CommandError {
         CommandError::fixed(match self {
             Self::NoQuorum => {
-                "CLUSTERDOWN NOQUORUM the command was not applied: no majority of the replicas answers this node. It is \
-                 safe to retry; QUORATE STATUS says which nodes are missing"
+                "CLUSTERDOWN NOQUORUM the command was not applied: no majority of the replicas answers this \
+                 node. It is safe to retry; QUORATE STATUS says which nodes are missing"
             }
             Self::Unknown => {
-                "UNKNOWN the command may have been applied: the leader was lost before its outcome was known. Read \
-                 before you write it again"
+                "UNKNOWN the command may have been applied: the leader was lost before its outcome was \
+                 known. Read before you write it again"
             }
             Self::Held => {
-                "CLUSTERDOWN HELD the command was not applied: cross-shard transactions have locked what it needs: many contend for \
-                 the same keys, or one waits for a shard without a majority. It is safe to retry"
+                "CLUSTERDOWN HELD the command was not applied: cross-shard transactions have locked what it \
+                 needs: many contend for the same keys, or one waits for a shard without a majority. It is \
+                 safe to retry"
             }
             Self::Overloaded => {
-                "CLUSTERDOWN OVERLOADED the command was not applied: too many writes wait already. Retry later, or send less \
-                 at once"
+                "CLUSTERDOWN OVERLOADED the command was not applied: too many writes wait already. Retry \
+                 later, or send less at once"
             }
             Self::TooLarge => {
-                "ERR the command was not applied: with its arguments it is larger than an entry of the log may be (1 GiB)"
+                "ERR the command was not applied: with its arguments it is larger than an entry of the log \
+                 may be (1 GiB)"
             }
         })
     }
@@ -342,7 +351,8 @@ pub(crate) struct Stamp {
     pub(crate) memory: MemoryStamp,
 }
 
-/// Trims excess capacity, because the bytes stay in the log's cache for a while, which counts only their length.
+/// Trims excess capacity, because the bytes stay in the log's cache for a while, which counts only their
+/// length.
 fn exact(bytes: Vec<u8>) -> Bytes {
     let spare = bytes.capacity() - bytes.len();
     if spare > bytes.len() / 8 { Bytes::copy_from_slice(&bytes) } else { bytes.into_boxed_slice().into() }
@@ -423,8 +433,9 @@ impl Outbox {
         }
     }
 
-    /// Switches to sharded mode, in which a command that hits a lock parks the later commands of its connection too. Existing batches do
-    /// not mark which commands belong together. A new epoch makes apply skip them, and their commands are batched again.
+    /// Switches to sharded mode, in which a command that hits a lock parks the later commands of its
+    /// connection too. Existing batches do not mark which commands belong together. A new epoch makes apply
+    /// skip them, and their commands are batched again.
     pub(crate) fn set_sharded(&mut self) {
         if std::mem::replace(&mut self.is_sharded, true) {
             return;
@@ -460,7 +471,8 @@ impl Outbox {
         self.close_if_full();
     }
 
-    /// Whether the client's next command would directly follow its previous one, so that the two can be tied together.
+    /// Whether the client's next command would directly follow its previous one, so that the two can be tied
+    /// together.
     pub(crate) fn continues(&self, client: u64) -> bool {
         self.last == Some(client)
     }
@@ -474,7 +486,8 @@ impl Outbox {
         })
     }
 
-    /// Records that the element at offset `at` belongs to this client, and ties it to the client's previous command.
+    /// Records that the element at offset `at` belongs to this client, and ties it to the client's previous
+    /// command.
     fn note_client(&mut self, client: u64, at: usize) {
         if self.continues(client) {
             self.open.entry.follow(at);
@@ -533,8 +546,8 @@ impl Outbox {
         Ok(())
     }
 
-    /// Adds encoded commands of one client. Returns false if they must be added one by one: some may not fit, or they were encoded for
-    /// another number of logs.
+    /// Adds encoded commands of one client. Returns false if they must be added one by one: some may not fit,
+    /// or they were encoded for another number of logs.
     pub(crate) fn append(&mut self, client: &Rc<dyn Client>, commands: &EncodedCommands) -> bool {
         let EncodedCommands { writes, reads, is_write, are_tied } = commands;
         let bytes = writes.len() + reads.len() + is_write.len() * ITEM_BYTES;
@@ -558,7 +571,8 @@ impl Outbox {
         true
     }
 
-    /// Adds an internal command that applies to the next command and shares its entry. If the outbox is full, that next command fails too.
+    /// Adds an internal command that applies to the next command and shares its entry. If the outbox is full,
+    /// that next command fails too.
     pub(crate) fn announce(&mut self, args: &[&[u8]]) {
         if self.reserve(bytes_of(args)).is_err() {
             return;
@@ -744,8 +758,8 @@ impl Outbox {
         self.closed.push_back(batch);
     }
 
-    /// Returns the batches to send to `target` now, in order. `level` is the cluster version on this node. On a follower, `stamp` returns
-    /// defaults, which the leader overwrites.
+    /// Returns the batches to send to `target` now, in order. `level` is the cluster version on this node. On
+    /// a follower, `stamp` returns defaults, which the leader overwrites.
     pub(crate) fn take_sendable(
         &mut self,
         target: Target,
@@ -852,7 +866,8 @@ impl Outbox {
         Some(batch)
     }
 
-    /// Fails the batches up to `seq`, whose entries a snapshot has replaced. They were applied, but their replies are lost (R14).
+    /// Fails the batches up to `seq`, whose entries a snapshot has replaced. They were applied, but their
+    /// replies are lost (R14).
     pub(crate) fn covered_by_snapshot(&mut self, start: u64, epoch: u32, seq: u64) -> Vec<(Batch, Failure)> {
         let mut lost = Vec::new();
         while start == self.start
@@ -865,8 +880,8 @@ impl Outbox {
         lost
     }
 
-    /// Starts a new epoch if the log, whose last batch of this node is `last`, has lost batches that were applied (R145). Apply would skip
-    /// all later batches of the old epoch.
+    /// Starts a new epoch if the log, whose last batch of this node is `last`, has lost batches that were
+    /// applied (R145). Apply would skip all later batches of the old epoch.
     pub(crate) fn restart_after_gap(&mut self, last: GatewayCursor) -> Vec<(Batch, Failure)> {
         let applied = self.in_flight.front().map_or(self.next_seq, |batch| batch.seq) - 1;
         if applied == 0 || (last.start, last.epoch, last.seq) >= (self.start, self.epoch, applied) {
@@ -892,17 +907,19 @@ impl Outbox {
         }
     }
 
-    /// Fails the batches that have waited longer than `limit`. A batch that was sent fails with UNKNOWN, unless an entry of a later term
-    /// has been applied. In that case the log of its own term is complete without it (R14).
+    /// Fails the batches that have waited longer than `limit`. A batch that was sent fails with UNKNOWN,
+    /// unless an entry of a later term has been applied. In that case the log of its own term is complete
+    /// without it (R14).
     pub(crate) fn expire(&mut self, limit: Duration, applied_term: u64) -> Vec<(Batch, Failure)> {
         let mut lost = Vec::new();
-        // Close batches periodically while none can be sent, so that a late command does not time out with an early one.
+        // Close batches periodically while none can be sent, so that a late command does not time out with an
+        // early one.
         if !self.open.is_empty() && self.open.since.elapsed() > limit / 20 {
             self.close();
         }
         if self.in_flight.front().is_some_and(|b| b.since.elapsed() > limit) {
-            // Later batches may follow this one in the log, so none may be resent under a sequence number that apply would accept. A new
-            // epoch makes apply skip any that arrive late.
+            // Later batches may follow this one in the log, so none may be resent under a sequence number
+            // that apply would accept. A new epoch makes apply skip any that arrive late.
             for batch in self.in_flight.drain(..) {
                 let failure = batch.failure(applied_term);
                 lost.push((batch, failure));
@@ -927,7 +944,8 @@ mod tests {
     use crate::write::blocked_clients::DiscardingClient;
     use crate::write::parked::payload_of;
 
-    /// A command that followed another client's would be parked with it, although no lock exists whose release could resume it.
+    /// A command that followed another client's would be parked with it, although no lock exists whose
+    /// release could resume it.
     #[test]
     fn a_resubmitted_pipeline_does_not_follow_the_one_before_it() {
         let _clock = clock::install(Simulated { boot_ns: 0, wall_ms: 0 });
@@ -944,7 +962,8 @@ mod tests {
         assert_eq!(follows, [false, true, false, true]);
     }
 
-    /// A widely used client library retries automatically after each of these errors (docs/guides/clients.md).
+    /// A widely used client library retries automatically after each of these errors
+    /// (docs/guides/clients.md).
     const REPEATED: [&str; 7] =
         ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "MASTERDOWN", "NOREPLICAS", "MOVED"];
 

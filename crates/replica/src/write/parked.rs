@@ -1,5 +1,6 @@
-//! Parked commands: commands of this node's clients that hit the lock of a cross-shard transaction, or need keys of other shards. They have
-//! had no effect yet. The commands pipelined behind them wait with them (R40).
+//! Parked commands: commands of this node's clients that hit the lock of a cross-shard transaction, or need
+//! keys of other shards. They have had no effect yet. The commands pipelined behind them wait with them
+//! (R40).
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -164,7 +165,8 @@ impl ParkedCommands {
     }
 }
 
-/// Encodes a payload with one element, which follows no other. In its next batch, the element before it may belong to another client.
+/// Encodes a payload with one element, which follows no other. In its next batch, the element before it may
+/// belong to another client.
 pub(crate) fn payload_of(element: &Element<'_>) -> Vec<u8> {
     let (mut batch, mut alone) = (BatchBuilder::new(), element.clone());
     let (Element::Command { follows, .. } | Element::Transaction { follows, .. }) = &mut alone;

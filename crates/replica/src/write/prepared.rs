@@ -1,4 +1,5 @@
-//! The clients of this node whose pipelined commands are prepared under a shared lock. Any node's entry may run those commands.
+//! The clients of this node whose pipelined commands are prepared under a shared lock. Any node's entry may
+//! run those commands.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;

@@ -1,6 +1,7 @@
 //! A minimal gRPC client for etcd's put and get (RFC 9113, RFC 7541, and gRPC over HTTP/2).
 //!
-//! It neither compresses its own headers nor parses the server's. A response counts as successful if it has a body.
+//! It neither compresses its own headers nor parses the server's. A response counts as successful if it has a
+//! body.
 
 use std::collections::HashSet;
 
@@ -50,7 +51,8 @@ impl Calls {
     }
 
     fn call(&mut self, out: &mut Vec<u8>, path: &[u8], message: &[u8]) {
-        // POST and http are entries 3 and 6 of the HPACK static table. The other headers use an indexed name and a literal value.
+        // POST and http are entries 3 and 6 of the HPACK static table. The other headers use an indexed name
+        // and a literal value.
         let mut head = vec![0x83, 0x86];
         for (name, value) in
             [(&[0x04][..], path), (&[0x01], b"etcd"), (&[0x0f, 31 - 15], b"application/grpc")]
@@ -67,7 +69,8 @@ impl Calls {
         self.next += 2;
     }
 
-    /// Processes bytes from the server and returns the number of completed calls. Writes SETTINGS and PING acknowledgements to `out`.
+    /// Processes bytes from the server and returns the number of completed calls. Writes SETTINGS and PING
+    /// acknowledgements to `out`.
     pub(crate) fn read(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<u64, String> {
         self.input.extend(bytes);
         let (mut at, mut ended) = (0, 0);

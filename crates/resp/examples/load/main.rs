@@ -2,14 +2,15 @@
 //!
 //! `load [etcd:]HOST:PORT[,HOST:PORT...] [NAME=VALUE...] -- WORD... [\; WORD...]`
 //!
-//! A request is one command, or several that `;` separates. Twelve `#` in a word stand for the number of a key. [`Plan`] has the options.
-//! Each client sends a pipeline of requests, waits for all replies, and sends the next one.
+//! A request is one command, or several that `;` separates. Twelve `#` in a word stand for the number of a
+//! key. [`Plan`] has the options. Each client sends a pipeline of requests, waits for all replies, and sends
+//! the next one.
 //!
-//! With `rate`, latency is measured from the time at which a pipeline should have been sent. This avoids coordinated omission when the
-//! server stalls.
+//! With `rate`, latency is measured from the time at which a pipeline should have been sent. This avoids
+//! coordinated omission when the server stalls.
 //!
-//! With `turn`, only the clients of one address run at a time, and each address gets a line of figures. Short turns expose all servers to
-//! the same changes in the speed of the machine.
+//! With `turn`, only the clients of one address run at a time, and each address gets a line of figures. Short
+//! turns expose all servers to the same changes in the speed of the machine.
 
 #![allow(
     clippy::disallowed_types,
@@ -170,7 +171,8 @@ impl Group {
         let requests = took.len() as u64 * plan.pipeline;
         let rate = requests as f64 / self.elapsed.as_secs_f64();
         format!(
-            "{{\"rps\": {rate:.0}, \"requests\": {requests}, \"p50\": {}, \"p99\": {}, \"p999\": {}, \"max\": {}}}",
+            "{{\"rps\": {rate:.0}, \"requests\": {requests}, \"p50\": {}, \"p99\": {}, \"p999\": {}, \
+             \"max\": {}}}",
             at(0.5),
             at(0.99),
             at(0.999),

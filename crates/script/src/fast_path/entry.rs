@@ -48,7 +48,8 @@ impl MainThread {
         }
     }
 
-    /// Calls an entry point of the prelude with `code` and a few keys and arguments. The limit is lifted before and after the call.
+    /// Calls an entry point of the prelude with `code` and a few keys and arguments. The limit is lifted
+    /// before and after the call.
     pub(crate) fn call(
         &mut self,
         (lua, limit): (&Lua, MemoryLimit),

@@ -205,7 +205,8 @@ fn each_result_and_error_of_a_run_is_the_same() {
     }
 }
 
-/// Runs a script as a node does, with the smallest memory limit. The shared interpreter already holds `held_bytes`.
+/// Runs a script as a node does, with the smallest memory limit. The shared interpreter already holds
+/// `held_bytes`.
 fn result_on_node(source: &str, args: &[&[u8]], reply: &[u8], held_bytes: usize) -> String {
     fn code(text: &str) -> Code<'_> {
         Code { sha: Sha::of(text.as_bytes()), text: text.as_bytes(), is_library: false }
@@ -291,7 +292,8 @@ fn unpacking_fails_at_the_same_depth_of_calls() {
 
 #[test]
 fn a_stack_overflow_does_not_change_the_depth_of_later_runs() {
-    let source = "local depth = 0 local function nest() depth = depth + 1 return 1 + nest() end pcall(nest) return tostring(depth)";
+    let source = "local depth = 0 local function nest() depth = depth + 1 return 1 + nest() end pcall(nest) \
+                  return tostring(depth)";
     let mut pair = Pair::new(NEWEST);
     let depths = [(); 3].map(|()| pair.assert_same(source, b"", 10_000_000));
     assert!(depths[0].starts_with("163") && depths.iter().all(|depth| *depth == depths[0]), "{depths:?}");

@@ -1,6 +1,7 @@
 //! `cjson`: JSON, with the limits and the error messages of Lua CJSON.
 //!
-//! `settings` has the settings functions, `level6` their variants below cluster version 7, and `numbers` the number parser.
+//! `settings` has the settings functions, `level6` their variants below cluster version 7, and `numbers` the
+//! number parser.
 
 mod level6;
 mod numbers;
@@ -38,7 +39,8 @@ struct Library {
     guard: Option<Function>,
 }
 
-/// Creates the `cjson` table for an interpreter with a limit of `memory` bytes. Its settings return to the defaults for each run.
+/// Creates the `cjson` table for an interpreter with a limit of `memory` bytes. Its settings return to the
+/// defaults for each run.
 pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua::Result<Table> {
     let guard = shared.level.follows_redis_8_8.then(|| lua.globals().get("guard")).transpose()?;
     instance(lua, &Rc::new(Library { shared: shared.clone(), text_bytes_max: memory, guard }))
@@ -183,7 +185,8 @@ impl Encoder<'_> {
         }
     }
 
-    /// The length of the table if it encodes as an array. An empty table encodes as an object unless it has the array mark.
+    /// The length of the table if it encodes as an array. An empty table encodes as an object unless it has
+    /// the array mark.
     fn array_len(&self, table: &Table) -> mlua::Result<Option<usize>> {
         if self.shared.level.follows_redis_8_8
             && let Some(metatable) = table.metatable()

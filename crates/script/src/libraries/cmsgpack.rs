@@ -153,7 +153,8 @@ fn put_map(
     })
 }
 
-/// Writes a type and a length. A short length is part of the first byte, and a longer one follows in 16 or 32 bits.
+/// Writes a type and a length. A short length is part of the first byte, and a longer one follows in 16 or 32
+/// bits.
 fn put_head(out: &mut Output, len: usize, short: u8, short_max: usize, long: [u8; 2]) {
     if len <= short_max {
         out.push(short | len as u8);
@@ -220,7 +221,8 @@ fn put_int(out: &mut Output, n: i64) {
     }
 }
 
-/// Unpacks at most `limit` values. They are preceded by the offset of the next value, or by -1 at the end of the data.
+/// Unpacks at most `limit` values. They are preceded by the offset of the next value, or by -1 at the end of
+/// the data.
 fn unpack_some(
     lua: &Lua,
     data: &[u8],

@@ -1,7 +1,8 @@
-//! The result string of a library function while it is built. A small input can describe a string of any length.
+//! The result string of a library function while it is built. A small input can describe a string of any
+//! length.
 
-/// A buffer that stops growing at the interpreter's memory limit, and only counts further bytes. A string of that length does not fit
-/// the interpreter, so the call fails as it would with the whole string.
+/// A buffer that stops growing at the interpreter's memory limit, and only counts further bytes. A string of
+/// that length does not fit the interpreter, so the call fails as it would with the whole string.
 pub(super) struct Output {
     kept: Vec<u8>,
     kept_max: usize,

@@ -1,5 +1,5 @@
-//! Lua patterns (Reference Manual 5.1, section 5.4.1). The matcher counts its steps, so runaway backtracking ends when the script's budget
-//! is exhausted (R13).
+//! Lua patterns (Reference Manual 5.1, section 5.4.1). The matcher counts its steps, so runaway backtracking
+//! ends when the script's budget is exhausted (R13).
 
 use std::ops::Range;
 

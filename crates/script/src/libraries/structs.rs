@@ -40,7 +40,8 @@ enum Item {
     Double,
     /// A NUL-terminated string.
     Zero,
-    /// A string of this length. With 0, `pack` writes the whole string, and `unpack` takes the length from the previous value.
+    /// A string of this length. With 0, `pack` writes the whole string, and `unpack` takes the length from
+    /// the previous value.
     Chars(usize),
     Padding,
 }

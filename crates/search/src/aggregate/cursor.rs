@@ -1,4 +1,5 @@
-//! The finished rows of an aggregation `WITHCURSOR`. They are encoded, so a cursor keeps no document and is quick to free.
+//! The finished rows of an aggregation `WITHCURSOR`. They are encoded, so a cursor keeps no document and is
+//! quick to free.
 
 use quorate_resp::{Protocol, Writer};
 
@@ -54,7 +55,8 @@ impl Cursor {
         self.bytes.shrink_to_fit();
     }
 
-    /// The reply with the next rows. After the last row it has the ID 0. A `count` also applies to later pages.
+    /// The reply with the next rows. After the last row it has the ID 0. A `count` also applies to later
+    /// pages.
     pub fn page(&mut self, count: Option<usize>, id: u64, protocol: Protocol) -> Vec<u8> {
         self.page_rows = count.filter(|count| *count > 0).unwrap_or(self.page_rows);
         let (mut out, mut rows) = (Vec::new(), 0);

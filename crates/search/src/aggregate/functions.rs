@@ -1,4 +1,5 @@
-//! The operators and functions of expressions. An argument of the wrong type gives null. `libm` has the same results on every machine.
+//! The operators and functions of expressions. An argument of the wrong type gives null. `libm` has the same
+//! results on every machine.
 
 use std::cmp::Ordering;
 

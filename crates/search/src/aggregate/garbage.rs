@@ -1,4 +1,5 @@
-//! The rows of aggregations that have failed or were cancelled. Freeing millions of them at once would stall the executor (R20).
+//! The rows of aggregations that have failed or were cancelled. Freeing millions of them at once would stall
+//! the executor (R20).
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -1,5 +1,5 @@
-//! `FT.AGGREGATE`. Rows pass through the stages one at a time, and only sorting and grouping keep any. Hits arrive in the same order on
-//! every node, so sums, samples and ties agree too.
+//! `FT.AGGREGATE`. Rows pass through the stages one at a time, and only sorting and grouping keep any. Hits
+//! arrive in the same order on every node, so sums, samples and ties agree too.
 //!
 //! | module | contents |
 //! |---|---|

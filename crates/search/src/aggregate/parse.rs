@@ -1,4 +1,5 @@
-//! The arguments of `FT.AGGREGATE`. Names are resolved in a second pass, because they depend on the query, whose options may come last.
+//! The arguments of `FT.AGGREGATE`. Names are resolved in a second pass, because they depend on the query,
+//! whose options may come last.
 
 use std::rc::Rc;
 
@@ -157,7 +158,8 @@ impl Builder<'_> {
             Clause::Group(properties, reducers) => self.add_group(properties, &reducers)?,
             Clause::Sort(criteria, max) => self.add_sort(criteria, max)?,
             Clause::Limit { offset, count } => {
-                // As in Redis, it replaces a `LIMIT` or `MAX` before it. redis-py appends one for each page of a request.
+                // As in Redis, it replaces a `LIMIT` or `MAX` before it. redis-py appends one for each page
+                // of a request.
                 self.stages.pop_if(|last| matches!(last, Stage::Limit { .. }));
                 self.stages.push(Stage::Limit { offset, count });
             }

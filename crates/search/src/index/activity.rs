@@ -1,4 +1,5 @@
-//! What the updates of an index are doing. The work on a batch owns the contents, so the node watches and stops it through this.
+//! What the updates of an index are doing. The work on a batch owns the contents, so the node watches and
+//! stops it through this.
 
 use std::cell::{Cell, RefCell};
 

@@ -1,7 +1,7 @@
 //! The encoding of a short sorted run of occurrences.
 //!
-//! Each occurrence is stored relative to the one before it, or to [`Occurrence::ORIGIN`], in LEB128 integers. The lowest bit of the first
-//! integer tells the two forms apart:
+//! Each occurrence is stored relative to the one before it, or to [`Occurrence::ORIGIN`], in LEB128 integers.
+//! The lowest bit of the first integer tells the two forms apart:
 //!
 //! | the occurrence is in | integers |
 //! |---|---|

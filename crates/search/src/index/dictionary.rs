@@ -1,4 +1,5 @@
-//! The inverted index of a tag field: for each tag, the documents that have it. Text fields share its lookup of patterns.
+//! The inverted index of a tag field: for each tag, the documents that have it. Text fields share its lookup
+//! of patterns.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

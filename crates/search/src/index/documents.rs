@@ -1,4 +1,5 @@
-//! The documents of an index, by ID and by key. Both tables grow in parts, so that no insertion moves all entries.
+//! The documents of an index, by ID and by key. Both tables grow in parts, so that no insertion moves all
+//! entries.
 
 use std::rc::Rc;
 

@@ -1,7 +1,7 @@
 //! Finds the documents that match a condition.
 //!
-//! Each condition is evaluated within a set of candidates. A conjunction starts with its most selective part, so its cost follows the size
-//! of that part and not that of the index.
+//! Each condition is evaluated within a set of candidates. A conjunction starts with its most selective part,
+//! so its cost follows the size of that part and not that of the index.
 
 use std::ops::{RangeBounds, RangeInclusive};
 
@@ -132,7 +132,8 @@ impl<'a> Evaluation<'a> {
         ids.unwrap_or_else(|| within.clone())
     }
 
-    /// An upper bound on the number of matches. It is [`UNKNOWN`] for a range with more than `counted_max` entries.
+    /// An upper bound on the number of matches. It is [`UNKNOWN`] for a range with more than `counted_max`
+    /// entries.
     async fn estimate(self, condition: &Condition, counted_max: u64) -> u64 {
         let is_exact = |pattern: &Pattern| matches!(pattern, Pattern::Exact(_));
         let mut sum = 0;
@@ -180,7 +181,8 @@ impl<'a> Evaluation<'a> {
         if count as u64 > counted_max { UNKNOWN } else { count as u64 }
     }
 
-    /// The candidates with a code in one of the ranges. `None` if it is less work to [check](Self::check) each candidate.
+    /// The candidates with a code in one of the ranges. `None` if it is less work to [check](Self::check)
+    /// each candidate.
     async fn scan(
         self,
         field: usize,

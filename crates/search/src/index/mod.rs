@@ -73,7 +73,8 @@ pub struct Statistics {
 }
 
 impl Statistics {
-    /// The highest estimate of the size of an index, for each byte of a document. Distinct short words come close to it.
+    /// The highest estimate of the size of an index, for each byte of a document. Distinct short words come
+    /// close to it.
     pub const GROWTH_MAX: usize = 16;
 
     /// An estimate of the memory that the index needs for further documents of this size.
@@ -180,7 +181,8 @@ impl Contents {
         self.documents.find(hash, key).map(|id| &self.documents.record(id).value)
     }
 
-    /// Sets or removes a document. The old value tells which postings to remove, and fields that are unchanged keep theirs.
+    /// Sets or removes a document. The old value tells which postings to remove, and fields that are
+    /// unchanged keep theirs.
     pub(crate) async fn update(&mut self, hash: u64, key: SmallBytes, value: Option<Value>, budget: &Budget) {
         assert!(!(is_injected(Bug::IndexPanics) && key.as_bytes().ends_with(b"panic")), "injected bug");
         let id = match self.documents.find(hash, key.as_bytes()) {

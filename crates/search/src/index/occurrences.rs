@@ -1,7 +1,7 @@
 //! A sorted set of occurrences, in [blocks](super::block) of bounded size.
 //!
-//! A block may end within a document, so a change takes about the same time however often the document has the word. New documents have
-//! the highest IDs, so most changes append to the last block, the *tail*.
+//! A block may end within a document, so a change takes about the same time however often the document has
+//! the word. New documents have the highest IDs, so most changes append to the last block, the *tail*.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,7 +13,8 @@ use super::dictionary::{LOOKUP_UNITS, add_bitmap};
 
 /// A block of this size is full.
 const BLOCK_BYTES: usize = 240;
-/// Estimates of the memory of [`Body`] with the first node of its tree, of a block's share of that tree, and of an ID in a bitmap.
+/// Estimates of the memory of [`Body`] with the first node of its tree, of a block's share of that tree, and
+/// of an ID in a bitmap.
 const BODY_BYTES: usize = 640;
 const ENTRY_BYTES: usize = 72;
 const ID_BYTES: usize = 2;
@@ -54,7 +55,8 @@ impl Occurrences {
         self.tail.prefetch_end();
     }
 
-    /// Adds an occurrence, which must be the last of its document so far. Returns whether the document is new.
+    /// Adds an occurrence, which must be the last of its document so far. Returns whether the document is
+    /// new.
     #[inline]
     pub(super) fn insert(&mut self, new: Occurrence) -> bool {
         let is_new_document = if self.last < new && !self.tail.is_empty() {
@@ -114,7 +116,8 @@ impl Occurrences {
         body.blocks.insert(std::mem::take(&mut self.last), block);
     }
 
-    /// Removes an occurrence. All others of its document must follow, in ascending order. Returns true for exactly one of them.
+    /// Removes an occurrence. All others of its document must follow, in ascending order. Returns true for
+    /// exactly one of them.
     pub(super) fn remove(&mut self, old: Occurrence) -> bool {
         let is_counted = self.remove_from_body(old).unwrap_or_else(|| {
             let neighbors = self.tail.set(old, false);

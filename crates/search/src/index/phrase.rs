@@ -1,4 +1,5 @@
-//! Matches phrases. It finds the documents that have all words, and then merges the positions of those words in these documents.
+//! Matches phrases. It finds the documents that have all words, and then merges the positions of those words
+//! in these documents.
 
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
@@ -138,7 +139,8 @@ struct Matcher<'a> {
     field: Option<usize>,
     /// The positions that the fields from that of the first word up to `field` take.
     offset: u64,
-    /// For each part, its latest position. In an ordered phrase: the latest start of a match of the parts up to it.
+    /// For each part, its latest position. In an ordered phrase: the latest start of a match of the parts up
+    /// to it.
     starts: Vec<Option<u64>>,
     /// The work that is not in the budget yet.
     units: usize,

@@ -1,4 +1,5 @@
-//! Orders the matches of a query, and returns the first ones. Ties go by key, because document IDs differ between nodes.
+//! Orders the matches of a query, and returns the first ones. Ties go by key, because document IDs differ
+//! between nodes.
 
 use std::cmp::Ordering;
 
@@ -109,7 +110,8 @@ fn outputs(query: &Query) -> Vec<Option<(&Distance, f64)>> {
     outputs
 }
 
-/// Whether a condition takes some work for each matching document. The others combine bitmaps, which is quicker than taking a sample.
+/// Whether a condition takes some work for each matching document. The others combine bitmaps, which is
+/// quicker than taking a sample.
 fn is_costly(condition: &Condition) -> bool {
     match condition {
         Condition::Phrase(_) | Condition::Range(..) | Condition::Geo(..) | Condition::VectorRange(..) => true,
@@ -233,7 +235,8 @@ impl Evaluation<'_> {
         self.vectors(distance.field).distance_to(id, &distance.vector).filter(|distance| *distance <= radius)
     }
 
-    /// A few matches that include the first `limit` by a numeric field. `None` unless that field's index finds them quickly.
+    /// A few matches that include the first `limit` by a numeric field. `None` unless that field's index
+    /// finds them quickly.
     async fn leading(
         self,
         field: usize,

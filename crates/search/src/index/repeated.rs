@@ -1,7 +1,8 @@
 //! The words that a text field has more than once, in numbered slots.
 //!
-//! Indexing looks up every word of a text, and a search of the field's tree of words would take most of its time. So a direct-mapped cache
-//! finds the slot by the word's hash. A miss only costs that search: the cache needs no rehashing, and colliding words do no harm.
+//! Indexing looks up every word of a text, and a search of the field's tree of words would take most of its
+//! time. So a direct-mapped cache finds the slot by the word's hash. A miss only costs that search: the cache
+//! needs no rehashing, and colliding words do no harm.
 
 use quorate_data::small_bytes::SmallBytes;
 use roaring::RoaringBitmap;

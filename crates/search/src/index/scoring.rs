@@ -1,6 +1,7 @@
 //! Scores documents, one term at a time. [`Scorer`] has the formulas.
 //!
-//! The statistics are integers, and the order of summation depends only on the query and the words. So all nodes get the same bits.
+//! The statistics are integers, and the order of summation depends only on the query and the words. So all
+//! nodes get the same bits.
 
 use quorate_data::index_definition::FieldKind;
 use roaring::RoaringBitmap;
@@ -105,7 +106,8 @@ impl Evaluation<'_> {
 }
 
 impl Scoring<'_> {
-    /// Adds the scores of a condition that all of `ids` match. `boost` is the weight within `Optional` or `Weighted`.
+    /// Adds the scores of a condition that all of `ids` match. `boost` is the weight within `Optional` or
+    /// `Weighted`.
     async fn add(&mut self, condition: &Condition, boost: Option<f64>, ids: &RoaringBitmap) {
         let weight = boost.unwrap_or(1.0);
         match condition {
@@ -175,7 +177,8 @@ impl Scoring<'_> {
                 score += formula(asked_idf, asked.weighted);
             }
             if variants.count > 0 {
-                // All variants together count as less than one occurrence, so they never outweigh the word itself.
+                // All variants together count as less than one occurrence, so they never outweigh the word
+                // itself.
                 score += formula(variant_idf, variants.weighted / (variants.count + 1) as f64);
             }
             self.sums.add(id, weight * score);

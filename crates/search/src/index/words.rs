@@ -1,6 +1,7 @@
 //! The inverted index of a text field: for each word, the documents that have it and its positions in them.
 //!
-//! A position counts the words of the field from 0, without stop words. [`Phrase::VALUE_GAP`] unused positions separate two values.
+//! A position counts the words of the field from 0, without stop words. [`Phrase::VALUE_GAP`] unused
+//! positions separate two values.
 
 use std::borrow::Cow;
 use std::collections::btree_map::Entry;
@@ -122,7 +123,8 @@ impl Words {
         Cursor::new(&self.ends, id).current().filter(|end| end.id == id).map_or(0, |end| end.position)
     }
 
-    /// Changes the values of a document, and returns their number of words. `report_bytes` gets the memory before each pause.
+    /// Changes the values of a document, and returns their number of words. `report_bytes` gets the memory
+    /// before each pause.
     pub(super) async fn change(
         &mut self,
         (schema, field): (&Schema, usize),
@@ -213,7 +215,8 @@ impl Words {
         self.term_bytes += occurrences.heap_bytes();
     }
 
-    /// Stores a new word with its occurrence. For a known word, it returns the slot that is to get the occurrence.
+    /// Stores a new word with its occurrence. For a known word, it returns the slot that is to get the
+    /// occurrence.
     fn insert_word(&mut self, schema: &Schema, token: &Token<'_>, new: Occurrence) -> Option<u32> {
         let mut entry = match self.terms.entry(SmallBytes::new(&token.word)) {
             Entry::Occupied(entry) => entry,

@@ -33,8 +33,9 @@ impl<'a> Parser<'a> {
 
     /// The field for a condition on the type `wanted`. `None` if the condition matches nothing.
     ///
-    /// As in Redis 8, an unknown field or another type is an error from dialect 2 on. A negation of nothing would match every document, and
-    /// libraries delete by such filters. So it is an error in every dialect, and also for a field with `NOINDEX`.
+    /// As in Redis 8, an unknown field or another type is an error from dialect 2 on. A negation of nothing
+    /// would match every document, and libraries delete by such filters. So it is an error in every dialect,
+    /// and also for a field with `NOINDEX`.
     pub(super) fn field_of_type(
         &self,
         name: &[u8],

@@ -52,7 +52,8 @@ impl Default for QueryOptions<'_> {
 }
 
 impl<'a> QueryOptions<'a> {
-    /// Reads the arguments of an option, whose keyword is in upper case. Returns false if it is not an option of the query.
+    /// Reads the arguments of an option, whose keyword is in upper case. Returns false if it is not an option
+    /// of the query.
     pub fn take(&mut self, keyword: &[u8], args: &mut Arguments<'a>) -> Result<bool> {
         let Ok(option) = str::from_utf8(keyword) else { return Ok(false) };
         match option {

@@ -16,9 +16,11 @@ use super::{Condition, Query, QueryOptions};
 use crate::arguments::shown;
 use crate::{Result, Schema};
 
-/// The height of a tree is checked after this many groups of a chain. A check after each would take quadratic time.
+/// The height of a tree is checked after this many groups of a chain. A check after each would take quadratic
+/// time.
 const GROUPS_PER_CHECK: usize = 64;
-/// The most levels of the tree that one level of nesting adds: an intersection, a union, a union within a field, and a weight.
+/// The most levels of the tree that one level of nesting adds: an intersection, a union, a union within a
+/// field, and a weight.
 const HEIGHT_PER_LEVEL: usize = 4;
 
 /// No document.
@@ -154,7 +156,8 @@ impl<'a> Parser<'a> {
         let clause = if self.input.number_len().is_none() && self.input.accept("-") {
             return self.negation();
         } else if self.input.accept("~") {
-            // Even with only stop words it matches every document, so that a hybrid query keeps its nearest vectors.
+            // Even with only stop words it matches every document, so that a hybrid query keeps its nearest
+            // vectors.
             return Ok(Some(Condition::Optional(Box::new(self.prefixed(b"~")?.unwrap_or(NOTHING)))));
         } else if self.input.accept("(") {
             self.nested(Self::groups)?
@@ -169,8 +172,8 @@ impl<'a> Parser<'a> {
         self.with_attributes(clause)
     }
 
-    /// Reads what follows a `(`, up to its `)`. Libraries write a list as `(((a | b) | c) | d)`, so groups that start together are read in a
-    /// loop, from the innermost on.
+    /// Reads what follows a `(`, up to its `)`. Libraries write a list as `(((a | b) | c) | d)`, so groups
+    /// that start together are read in a loop, from the innermost on.
     fn groups(&mut self) -> Result<Clause> {
         let mut inner_groups = 0;
         while self.peek() == Some(b'(') {

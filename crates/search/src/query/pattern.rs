@@ -69,8 +69,8 @@ fn has_similar_length(text: &str, word: &[u8], edits: u8) -> bool {
     difference <= edits || difference <= 4 * edits && !(text.is_ascii() && word.is_ascii())
 }
 
-/// A pattern with `*` and `?`, for the shift-and algorithm. Each mask is a set of states. State `n` follows the first `n` literal bytes
-/// and question marks.
+/// A pattern with `*` and `?`, for the shift-and algorithm. Each mask is a set of states. State `n` follows
+/// the first `n` literal bytes and question marks.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Wildcard {
     source: Vec<u8>,

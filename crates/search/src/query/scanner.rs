@@ -1,4 +1,5 @@
-//! Reads the words, quotes and punctuation of a query string. What a token is depends on its place, so the parser asks for each kind.
+//! Reads the words, quotes and punctuation of a query string. What a token is depends on its place, so the
+//! parser asks for each kind.
 
 use std::borrow::Cow;
 
@@ -103,7 +104,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Reads a word, which is empty if none is next. A number is one word, with its minus sign and its decimal point.
+    /// Reads a word, which is empty if none is next. A number is one word, with its minus sign and its
+    /// decimal point.
     pub(super) fn word(&mut self) -> &'a [u8] {
         match self.number_len() {
             Some(len) => self.take(len),

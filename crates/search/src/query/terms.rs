@@ -89,8 +89,9 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Reads a stop word that is the whole condition on a field. It matches the values that consist of it. Leaving it out would widen the
-    /// query, and LangGraph's store would delete the records of other namespaces.
+    /// Reads a stop word that is the whole condition on a field. It matches the values that consist of it.
+    /// Leaving it out would widen the query, and LangGraph's store would delete the records of other
+    /// namespaces.
     pub(super) fn lone_stop_word(&mut self) -> Clause {
         let mut ahead = self.input;
         let is_grouped = ahead.accept("(");
@@ -121,7 +122,8 @@ impl<'a> Parser<'a> {
         }
         PHRASE_WORDS.check(terms.len())?;
         if terms.len() < 2 {
-            // Libraries test for equality with a phrase. Leaving out one without words would match other values.
+            // Libraries test for equality with a phrase. Leaving out one without words would match other
+            // values.
             return Ok(Some(terms.pop().map_or(NOTHING, Condition::Term)));
         }
         let parts = terms.into_iter().map(|term| vec![term]).collect();
@@ -222,7 +224,8 @@ impl<'a> Parser<'a> {
         Ok(text)
     }
 
-    /// Reads a word of a tag. `$name` is a parameter only if the command has it, so that `{under $5}` needs no escape.
+    /// Reads a word of a tag. `$name` is a parameter only if the command has it, so that `{under $5}` needs
+    /// no escape.
     fn tag_word(&mut self) -> Result<Option<&'a [u8]>> {
         let ends_word = |byte: u8| byte.is_ascii_whitespace() || matches!(byte, b'{' | b'}' | b'|' | b'*');
         let word = self.input.skip_blanks().until(ends_word);

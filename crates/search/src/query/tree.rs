@@ -1,5 +1,5 @@
-//! A parsed query, and what it means. Fields are positions in the schema. Parameters are replaced, stop words are removed, and text is in
-//! lower case unless its field is case-sensitive.
+//! A parsed query, and what it means. Fields are positions in the schema. Parameters are replaced, stop words
+//! are removed, and text is in lower case unless its field is case-sensitive.
 
 use std::ops::Bound;
 use std::rc::Rc;
@@ -65,8 +65,8 @@ impl Term {
     }
 }
 
-/// Matches if a text has a word for each part, and the first and the last of them are at most `parts.len() - 1 + slop`
-/// positions apart. Stop words have no position. Its score is that of all its terms.
+/// Matches if a text has a word for each part, and the first and the last of them are at most
+/// `parts.len() - 1 + slop` positions apart. Stop words have no position. Its score is that of all its terms.
 #[derive(Clone, Debug)]
 pub struct Phrase {
     /// The alternatives for each word. There are at least two parts.
@@ -75,7 +75,8 @@ pub struct Phrase {
     pub slop: usize,
     /// The positions must increase. Otherwise two parts may match the same word.
     pub is_ordered: bool,
-    /// The text is all values of all indexed text fields, in the order of the schema. Otherwise it is any one value, and `slop` is 0.
+    /// The text is all values of all indexed text fields, in the order of the schema. Otherwise it is any one
+    /// value, and `slop` is 0.
     pub spans_values: bool,
 }
 
@@ -121,14 +122,16 @@ pub struct Query {
     pub distance_names: Vec<Vec<u8>>,
 }
 
-/// The score of a document is its own score times the weighted sum over the terms of the conditions that it matches. Any other condition
-/// counts as 1 within `Optional` or `Weighted`, and as 0 elsewhere. If the query has neither those nor a term outside of a negation, the sum is 1.
+/// The score of a document is its own score times the weighted sum over the terms of the conditions that it
+/// matches. Any other condition counts as 1 within `Optional` or `Weighted`, and as 0 elsewhere. If the query
+/// has neither those nor a term outside of a negation, the sum is 1.
 ///
 /// A term adds the formula twice, as far as the document has such words:
 ///
-/// - For the matching words without the [variants](Term::is_variant). `f` is the sum over the fields of the weight times the number of those
-///   words, and `n` of all `N` documents have one.
-/// - For the variants. `f` is the same sum for them, divided by their number plus 1, and `n` documents match the term.
+/// - For the matching words without the [variants](Term::is_variant). `f` is the sum over the fields of the
+///   weight times the number of those words, and `n` of all `N` documents have one.
+/// - For the variants. `f` is the same sum for them, divided by their number plus 1, and `n` documents match
+///   the term.
 ///
 /// `length` is the number of words in all indexed text fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -142,7 +145,8 @@ pub enum Scorer {
     DocumentScore,
 }
 
-/// The order of results. Documents without the value come last, and ties go to the lower key, in both directions.
+/// The order of results. Documents without the value come last, and ties go to the lower key, in both
+/// directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
     /// The highest score first.
@@ -193,6 +197,7 @@ pub struct Hit {
     pub record: Rc<Record>,
     /// Its score.
     pub score: f64,
-    /// One for each of [`Query::distance_names`]. It is `None` if the document has no vector within the radius.
+    /// One for each of [`Query::distance_names`]. It is `None` if the document has no vector within the
+    /// radius.
     pub distances: SmallVec<Option<f64>, 1>,
 }

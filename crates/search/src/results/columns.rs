@@ -96,7 +96,8 @@ impl Columns {
         Source::Attribute(self.attributes.len() - 1)
     }
 
-    /// The source of a column. If there is none, it adds one for the key, a field of the schema, or a part of a loaded document.
+    /// The source of a column. If there is none, it adds one for the key, a field of the schema, or a part of
+    /// a loaded document.
     pub(crate) fn resolve(&mut self, schema: &Schema, name: &[u8]) -> Result<Source> {
         if let Some(source) = self.get(name) {
             return Ok(source);

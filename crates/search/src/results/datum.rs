@@ -1,4 +1,5 @@
-//! The values that an aggregation computes with. Sorting, grouping, reducers and comparisons all use their one order.
+//! The values that an aggregation computes with. Sorting, grouping, reducers and comparisons all use their
+//! one order.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -72,8 +73,9 @@ impl Datum {
         }
     }
 
-    /// The order for the operators of expressions. Values of one type are equal exactly if they sort and group as equal. An operand of another
-    /// type is converted first. `None` if the values are neither equal nor ordered.
+    /// The order for the operators of expressions. Values of one type are equal exactly if they sort and
+    /// group as equal. An operand of another type is converted first. `None` if the values are neither equal
+    /// nor ordered.
     pub(crate) fn compare(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
             (Self::Text(_), Self::Text(_)) | (Self::Caseless(_), Self::Caseless(_)) => Some(self.cmp(other)),

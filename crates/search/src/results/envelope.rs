@@ -1,4 +1,5 @@
-//! What surrounds the rows of a reply. RESP2 has one array that starts with the total. RESP3 has a map, and a map for each row.
+//! What surrounds the rows of a reply. RESP2 has one array that starts with the total. RESP3 has a map, and a
+//! map for each row.
 
 use quorate_resp::{Protocol, Writer};
 

@@ -1,4 +1,5 @@
-//! The memory limit of one query. Sizes depend only on contents, so nodes with the same limit refuse the same queries.
+//! The memory limit of one query. Sizes depend only on contents, so nodes with the same limit refuse the same
+//! queries.
 
 use std::cell::Cell;
 

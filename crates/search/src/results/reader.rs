@@ -149,7 +149,8 @@ impl<'a> Reader<'a> {
         Ok(key)
     }
 
-    /// Appends the map of the columns that a row has. It stops at the memory limit, but the caller reserves what was written.
+    /// Appends the map of the columns that a row has. It stops at the memory limit, but the caller reserves
+    /// what was written.
     pub(crate) async fn write(&self, row: &Row, out: &mut Vec<u8>, protocol: Protocol) -> Result {
         let mut map = MapWriter { reader: self, start: out.len(), out, protocol, pairs: 0 };
         for (name, source) in self.columns.list() {

@@ -1,5 +1,5 @@
-//! Distances. The number of lanes and the order of summation are fixed, and no multiplication is fused with an addition, so that nodes
-//! with different CPUs rank documents alike.
+//! Distances. The number of lanes and the order of summation are fixed, and no multiplication is fused with
+//! an addition, so that nodes with different CPUs rank documents alike.
 
 use std::array::from_fn;
 use std::ops::{Add, Mul, Sub};

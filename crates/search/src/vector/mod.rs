@@ -32,7 +32,8 @@ const SAMPLE_DOCUMENTS: usize = 64;
 /// A filter is broad if this many documents of the sample pass it. Fewer give no useful estimate.
 const SAMPLE_MATCHES_MIN: usize = 4;
 
-/// An estimate of the memory of one vector of a field. It includes a node for `HNSW`, whether or not the field has a graph at present.
+/// An estimate of the memory of one vector of a field. It includes a node for `HNSW`, whether or not the
+/// field has a graph at present.
 pub(crate) fn indexed_bytes(options: &VectorOptions) -> usize {
     let node_bytes = options.hnsw.map_or(0, |hnsw| hnsw::node_bytes(options.dimensions, hnsw.m));
     size_of::<Vector>() + options.dimensions * options.element.bytes() + node_bytes
@@ -46,7 +47,8 @@ pub struct Vectors {
 }
 
 impl Vectors {
-    /// An empty index. It takes over the graph of an earlier index of the same field, which continues with exact search.
+    /// An empty index. It takes over the graph of an earlier index of the same field, which continues with
+    /// exact search.
     ///
     /// # Panics
     /// If the field has another type.
@@ -99,7 +101,8 @@ impl Vectors {
         self.store.free(budget).await;
     }
 
-    /// The nearest documents and all that tie with the last, with their distances and in any order. `None` searches all documents.
+    /// The nearest documents and all that tie with the last, with their distances and in any order. `None`
+    /// searches all documents.
     pub async fn nearest(
         &self,
         knn: &Knn,
@@ -120,8 +123,9 @@ impl Vectors {
         }
     }
 
-    /// Like [`Self::nearest`], for a filter that is costly to evaluate on all documents. `filter` returns those of some documents that pass.
-    /// It gets only a sample and the candidates of the graph. `None` if the filter is not broad, or the graph cannot answer.
+    /// Like [`Self::nearest`], for a filter that is costly to evaluate on all documents. `filter` returns
+    /// those of some documents that pass. It gets only a sample and the candidates of the graph. `None` if
+    /// the filter is not broad, or the graph cannot answer.
     pub async fn nearest_if_broad(
         &self,
         knn: &Knn,

@@ -1,4 +1,5 @@
-//! Collects the nearest documents. It keeps all that tie with the last, because the caller breaks ties by key.
+//! Collects the nearest documents. It keeps all that tie with the last, because the caller breaks ties by
+//! key.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;

@@ -1,4 +1,5 @@
-//! An array of rows of equal width. It grows and shrinks by chunks, so it never copies much, and removing rows frees memory.
+//! An array of rows of equal width. It grows and shrinks by chunks, so it never copies much, and removing
+//! rows frees memory.
 
 /// The largest chunk, unless one row is larger.
 const CHUNK_BYTES: usize = 64 << 10;

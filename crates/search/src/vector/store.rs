@@ -1,4 +1,5 @@
-//! The vectors of all documents. The first vector of each is in an array without gaps, which exact search reads in order.
+//! The vectors of all documents. The first vector of each is in an array without gaps, which exact search
+//! reads in order.
 
 use std::collections::BTreeMap;
 

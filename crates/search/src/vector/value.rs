@@ -27,7 +27,8 @@ impl Vector {
         let (size, expected) = (blob.len(), options.dimensions * options.element.bytes());
         if size != expected {
             return Err(CommandError::new(format!(
-                "Error parsing vector similarity query: query vector blob size ({size}) does not match index's expected size ({expected})."
+                "Error parsing vector similarity query: query vector blob size ({size}) does not match \
+                 index's expected size ({expected})."
             )));
         }
         Self::new(options.element, blob.into())

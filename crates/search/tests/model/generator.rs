@@ -1,4 +1,5 @@
-//! Random definitions, documents and queries. Values come from short lists, so that matches and ties are common.
+//! Random definitions, documents and queries. Values come from short lists, so that matches and ties are
+//! common.
 
 use fastrand::Rng;
 use quorate_data::types::json::Document;

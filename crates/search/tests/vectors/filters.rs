@@ -21,7 +21,8 @@ fn set(database: &mut Database, number: usize, vector: [f32; 2]) {
 fn a_broad_filter_is_tested_only_on_candidates() {
     let (graphs, mut builder) = Graphs::new(Arc::new(Cache::default()), mpsc::sync_channel(1).0);
     let mut database = Database::with_graphs(
-        "i SCHEMA t TEXT n NUMERIC x NUMERIC v VECTOR HNSW 12 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2 M 5 EF_CONSTRUCTION 40 EF_RUNTIME 30",
+        "i SCHEMA t TEXT n NUMERIC x NUMERIC v VECTOR HNSW 12 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2 M 5 \
+         EF_CONSTRUCTION 40 EF_RUNTIME 30",
         &graphs,
     );
     let mut random = fastrand::Rng::with_seed(1);

@@ -1,4 +1,5 @@
-//! The top-level command line. Each subcommand defines its own options. `manual` generates completions and man pages.
+//! The top-level command line. Each subcommand defines its own options. `manual` generates completions and
+//! man pages.
 
 pub(crate) mod manual;
 
@@ -30,7 +31,8 @@ Examples:
 
 Any Redis client can connect to any node.";
 
-/// A Redis-compatible database, replicated with Raft, that is strongly consistent and never loses an acknowledged write.
+/// A Redis-compatible database, replicated with Raft, that is strongly consistent and never loses an
+/// acknowledged write.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version = env!("QUORATE_VERSION"), after_help = EXAMPLES, disable_help_subcommand = true)]
 pub(crate) struct Cli {
@@ -46,13 +48,16 @@ pub(crate) enum Command {
     Proxy(crate::subcommands::proxy::Command),
     /// Run a local development cluster in the foreground.
     Dev(Dev),
-    /// Demonstrate a failover: kill the leader of a local cluster under load, measure the pause and verify that no write is lost.
+    /// Demonstrate a failover: kill the leader of a local cluster under load, measure the pause and verify
+    /// that no write is lost.
     Demo(quorate_local::demo::Options),
     /// Inject faults into a local cluster and check its guarantees. Exits with 1 on a violation.
     Torture(Torture),
-    /// Show the status of a cluster. Exits with 1 if it has no leader, no node is ready, or it is unreachable.
+    /// Show the status of a cluster. Exits with 1 if it has no leader, no node is ready, or it is
+    /// unreachable.
     Status(Status),
-    /// Check that this host and the cluster are ready for production or an upgrade. Exits with 0 only if all checks pass.
+    /// Check that this host and the cluster are ready for production or an upgrade. Exits with 0 only if all
+    /// checks pass.
     Check(Check),
     /// Print a shell completion script.
     Completions(Completions),
@@ -74,7 +79,8 @@ pub(crate) enum Command {
     Export(Export),
     /// List the keys that differ between two servers. Exits with 1 if there are any.
     Compare(Compare),
-    /// Inspect the data directory of a stopped node, or force a new cluster from it after permanent quorum loss (unsafe recovery).
+    /// Inspect the data directory of a stopped node, or force a new cluster from it after permanent quorum
+    /// loss (unsafe recovery).
     Recover(Recover),
     /// Apply the writes that a takeover or a recovery has lost. Exits with 1 if one fails.
     Replay(Replay),
@@ -124,8 +130,8 @@ mod tests {
     #[test]
     fn server_options_are_parsed() {
         let server = server(
-            "--config q.toml --listen 127.0.0.1:7001 --data-dir d --http-listen 127.0.0.1:9999 --join a:1 --join b:2 \
-             --zone z1 --role reader --node-id 4 --announce host:7001 --set a=b --set c=d",
+            "--config q.toml --listen 127.0.0.1:7001 --data-dir d --http-listen 127.0.0.1:9999 --join a:1 \
+             --join b:2 --zone z1 --role reader --node-id 4 --announce host:7001 --set a=b --set c=d",
         )
         .unwrap();
         assert_eq!(server.join, ["a:1", "b:2"]);

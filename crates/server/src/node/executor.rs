@@ -1,9 +1,10 @@
 //! The command executor of a node, and the watchdog that keeps Raft running during a slow command (R20).
 //!
-//! One thread runs sessions, Raft, the cluster bus and apply. A small write therefore goes from the client to the log and the followers and
-//! back without waking another thread. But a command may take seconds, and heartbeats must not wait for it. So commands execute outside the
-//! event loop, and a watchdog thread checks periodically whether the same command is still running. If it is, the watchdog runs the event
-//! loop's Raft tasks until the command finishes. Sessions are local to the node thread, so they wait.
+//! One thread runs sessions, Raft, the cluster bus and apply. A small write therefore goes from the client to
+//! the log and the followers and back without waking another thread. But a command may take seconds, and
+//! heartbeats must not wait for it. So commands execute outside the event loop, and a watchdog thread checks
+//! periodically whether the same command is still running. If it is, the watchdog runs the event loop's Raft
+//! tasks until the command finishes. Sessions are local to the node thread, so they wait.
 
 #![allow(clippy::disallowed_methods, reason = "the server binary creates the threads")]
 
@@ -23,7 +24,8 @@ use quorate_replica::{Cores, Executor, Work};
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, oneshot};
 
-/// The watchdog takes over from a command that has run for one to two of these intervals. It is a third of the heartbeat interval.
+/// The watchdog takes over from a command that has run for one to two of these intervals. It is a third of
+/// the heartbeat interval.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// After this many checks without a command, the watchdog sleeps until the next one.
 const IDLE_CHECKS: u32 = 100;
@@ -44,8 +46,8 @@ impl NodeExecutor {
     pub(crate) async fn next<T>(&self, tasks: impl Future<Output = T>) -> Result<Work, T> {
         let mut tasks = pin!(tasks);
         poll_fn(|cx| {
-            // New work waits for the next poll. Until then the runtime runs the Raft tasks, and wakes the tasks that have yielded. It would
-            // forget those if `block_on` returned now.
+            // New work waits for the next poll. Until then the runtime runs the Raft tasks, and wakes the
+            // tasks that have yielded. It would forget those if `block_on` returned now.
             let work = self.work.borrow_mut().pop_front();
             if work.is_none()
                 && let Poll::Ready(ended) = tasks.as_mut().poll(cx)

@@ -1,6 +1,8 @@
-//! The cache files of HNSW graphs. A file is what `usearch` saves, then the default EF and the XXH3 of all that, each a little-endian u64.
+//! The cache files of HNSW graphs. A file is what `usearch` saves, then the default EF and the XXH3 of all
+//! that, each a little-endian u64.
 //!
-//! A missing, old or damaged file only costs time. So files are not fsynced, and they make way when the disk gets full.
+//! A missing, old or damaged file only costs time. So files are not fsynced, and they make way when the disk
+//! gets full.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "usearch needs real files")]
 
 use std::fs::{self, DirBuilder, File};
@@ -24,7 +26,8 @@ use crate::process::allocator;
 
 /// The subdirectory of the data directory. The first save creates it.
 const DIRECTORY: &str = "graphs";
-/// A new file goes to the device in chunks with pauses, so that an fsync of the log does not wait for all of it.
+/// A new file goes to the device in chunks with pauses, so that an fsync of the log does not wait for all of
+/// it.
 const CHUNK_BYTES: u64 = 1 << 20;
 const CHUNK_PAUSE: Duration = Duration::from_millis(5);
 

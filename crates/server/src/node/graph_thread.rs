@@ -16,7 +16,8 @@ use crate::process::{allocator, panics};
 
 /// How often an idle thread looks for new vectors, if there is a graph.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How often the files of unknown graphs are removed. The first time is well after the node has loaded its index definitions.
+/// How often the files of unknown graphs are removed. The first time is well after the node has loaded its
+/// index definitions.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a shutdown waits for graphs to be saved.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -89,7 +90,8 @@ impl Worker {
             Ok(false) => POLL_INTERVAL,
             Err(error) => {
                 tracing::error!(
-                    "an HNSW graph has failed: {error}. No data is lost: its field uses exact search until the node restarts"
+                    "an HNSW graph has failed: {error}. No data is lost: its field uses exact search until \
+                     the node restarts"
                 );
                 POLL_INTERVAL
             }

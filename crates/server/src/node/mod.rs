@@ -53,7 +53,8 @@ use origin_client::HttpOriginClient;
 /// The name of the allocator, for INFO.
 const ALLOCATOR: &str = "mimalloc";
 
-/// Tells systemd that the node is ready, once it is no recovering voter. `systemctl restart` returns then, and a rolling restart goes on.
+/// Tells systemd that the node is ready, once it is no recovering voter. `systemctl restart` returns then,
+/// and a rolling restart goes on.
 async fn notify_when_voting(cluster: Cluster) {
     const POLL_INTERVAL: Duration = Duration::from_millis(20);
     while cluster.pending_recovery().is_some() {
@@ -235,7 +236,8 @@ async fn serve_node(
     let served =
         serve(serve_args, Box::pin(stop)).await.inspect_err(|error| args.lifecycle.record_exit(error));
     if let Err(error) = shut_down(&cluster).await {
-        // Raft fails too if it has entries for a replica that has ended. The replica's error is the cause, and may ask for a restart.
+        // Raft fails too if it has entries for a replica that has ended. The replica's error is the cause,
+        // and may ask for a restart.
         if served.is_ok() || cluster.consensus().log().failed().is_some() {
             return Err(error);
         }
@@ -278,7 +280,8 @@ async fn stop(mut signals: Signals, cluster: Cluster, config: Config, lifecycle:
     });
 }
 
-/// Stops Raft and marks the log as cleanly closed. If the log or Raft has failed, returns that failure instead.
+/// Stops Raft and marks the log as cleanly closed. If the log or Raft has failed, returns that failure
+/// instead.
 async fn shut_down(cluster: &Cluster) -> anyhow::Result<()> {
     let consensus = cluster.consensus();
     let failure = consensus.log().failed().or_else(|| consensus.failure());

@@ -26,7 +26,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const BODY_BYTES_MAX: usize = 8 << 20;
 /// The longest URL that the `http` crate accepts.
 const URL_BYTES_MAX: usize = u16::MAX as usize - 1;
-/// The header with the fencing token. The token grows with each write of a key, so the origin can reject an out-of-order write.
+/// The header with the fencing token. The token grows with each write of a key, so the origin can reject an
+/// out-of-order write.
 const TOKEN_HEADER: &str = "quorate-token";
 /// The bytes to percent-encode: all but the unreserved characters of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -59,7 +60,8 @@ impl HttpOriginClient {
             .timeout(REQUEST_TIMEOUT)
             .connect_timeout(CONNECT_TIMEOUT);
         let is_plain = origins.iter().all(|origin| !origin.url.to_ascii_lowercase().starts_with("https:"));
-        // On a host without CA certificates, building a client fails unless the system's trust store is disabled.
+        // On a host without CA certificates, building a client fails unless the system's trust store is
+        // disabled.
         let client = if is_plain { client.tls_certs_only([]) } else { client };
         let client = client.no_proxy().build().context("cannot create the HTTP client for cache origins")?;
         let tally = OriginCounters(Arc::new(

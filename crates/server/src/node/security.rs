@@ -1,4 +1,5 @@
-//! Reloads the cluster secret from the data directory, and raises warnings about secrets, certificates and failing handshakes.
+//! Reloads the cluster secret from the data directory, and raises warnings about secrets, certificates and
+//! failing handshakes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,8 +8,8 @@ use quorate_cluster::Cluster;
 use quorate_tls::Tls;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-const ROTATING: &str = "a rotation of the cluster secret is in progress: when every node reports this, rename \
-                        cluster-secret.next to cluster-secret in each data directory";
+const ROTATING: &str = "a rotation of the cluster secret is in progress: when every node reports this, \
+     rename cluster-secret.next to cluster-secret in each data directory";
 
 /// Checks once a second for the lifetime of the node.
 pub(crate) async fn monitor(cluster: Cluster, tls: Arc<Tls>) {

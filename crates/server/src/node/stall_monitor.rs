@@ -1,4 +1,5 @@
-//! The thread that watches the node thread. It records and reports a request that does not end, and obeys a stop signal meanwhile.
+//! The thread that watches the node thread. It records and reports a request that does not end, and obeys a
+//! stop signal meanwhile.
 //!
 //! It is not the watchdog thread, because it writes a file, which must not delay Raft (R20).
 
@@ -100,7 +101,8 @@ impl StallMonitor {
         self.busy.is_some()
     }
 
-    /// Records an entry and a request that two looks in a row have found, in case the kernel kills the process for its memory.
+    /// Records an entry and a request that two looks in a row have found, in case the kernel kills the
+    /// process for its memory.
     fn record(&self, busy: &mut Busy, position: Option<ApplyPosition>) {
         let is_same_request = std::mem::replace(&mut busy.position, position) == position;
         let is_due = !busy.is_entry_recorded || (is_same_request && !busy.is_request_recorded);
@@ -132,8 +134,8 @@ impl StallMonitor {
         }
     }
 
-    /// Ends the process without the node thread. Every acknowledged write is in the log, and the running entry is applied again at the
-    /// next start. The watchdog thread runs Raft meanwhile.
+    /// Ends the process without the node thread. Every acknowledged write is in the log, and the running
+    /// entry is applied again at the next start. The watchdog thread runs Raft meanwhile.
     fn exit(&self) -> ! {
         tracing::warn!("stopping without waiting for the running command");
         systemd::notify(systemd::STOPPING);
@@ -141,7 +143,8 @@ impl StallMonitor {
 
         let (cluster, (done, closed)) = (self.cluster.clone(), mpsc::channel());
         self.runtime.spawn(async move {
-            // Under `appendfsync everysec`, the last second is then on disk even if Raft does not stop in time.
+            // Under `appendfsync everysec`, the last second is then on disk even if Raft does not stop in
+            // time.
             cluster.consensus().log().sync(Box::new(|_| ()));
             for shard in cluster.groups().iter().skip(1) {
                 shard.stop().await;

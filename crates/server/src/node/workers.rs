@@ -12,8 +12,8 @@ use rayon_core::{ThreadPool, ThreadPoolBuilder};
 
 use crate::process::{allocator, crash_marker};
 
-/// The threads exit after one to two of these intervals without work. That frees their Lua interpreters, and lets other threads reuse their
-/// allocator pages.
+/// The threads exit after one to two of these intervals without work. That frees their Lua interpreters, and
+/// lets other threads reuse their allocator pages.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A pool of threads that start on demand.

@@ -1,12 +1,13 @@
 //! The global allocator: mimalloc, with a count of the bytes in use.
 //!
-//! The RSS falls only when whole pages become free, but `maxmemory` must see the effect of a deletion at once. So each allocation is
-//! counted, at the size of the block that mimalloc uses for it. Each thread keeps its own counter and flushes it to the global one in
-//! batches, so most allocations touch no shared memory. The resident pages of the binary, the other memory of the process at
-//! startup, and the HNSW graphs are added on top.
+//! The RSS falls only when whole pages become free, but `maxmemory` must see the effect of a deletion at
+//! once. So each allocation is counted, at the size of the block that mimalloc uses for it. Each thread keeps
+//! its own counter and flushes it to the global one in batches, so most allocations touch no shared memory.
+//! The resident pages of the binary, the other memory of the process at startup, and the HNSW graphs are
+//! added on top.
 //!
-//! The count is within 10 % of the RSS only without transparent huge pages, which `main.rs` disables. With them, any use of a 2 MB page
-//! makes all of it resident.
+//! The count is within 10 % of the RSS only without transparent huge pages, which `main.rs` disables. With
+//! them, any use of a 2 MB page makes all of it resident.
 
 #![allow(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
 
@@ -35,7 +36,8 @@ const ALWAYS_FLUSH: i64 = i64::MAX / 2;
 const SPARSE_PERCENT: usize = 70;
 
 unsafe extern "C" {
-    /// With a null heap, it answers for the pages of all threads. It is false for the page that the allocator is filling.
+    /// With a null heap, it answers for the pages of all threads. It is false for the page that the allocator
+    /// is filling.
     fn mi_unsafe_heap_page_is_under_utilized(heap: *mut c_void, block: *const c_void, percent: usize)
     -> bool;
     fn mi_collect(is_forced: bool);
@@ -43,7 +45,8 @@ unsafe extern "C" {
 
 /// What defragmentation needs of mimalloc.
 pub(crate) const PAGES: Pages = Pages {
-    // SAFETY: the caller owns a block at this address, so its page stays. The counts of another thread's page may be out of date.
+    // SAFETY: the caller owns a block at this address, so its page stays. The counts of another thread's page
+    // may be out of date.
     is_sparse: |block| unsafe {
         mi_unsafe_heap_page_is_under_utilized(std::ptr::null_mut(), block.cast(), SPARSE_PERCENT)
     },
@@ -57,7 +60,8 @@ static FLUSHED: AtomicI64 = AtomicI64::new(0);
 /// The resident size of the binary itself.
 static BINARY_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// The anonymous memory outside of allocated blocks at startup: the binary's relocated tables, stacks, and partly used pages.
+/// The anonymous memory outside of allocated blocks at startup: the binary's relocated tables, stacks, and
+/// partly used pages.
 static OVERHEAD_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// The allocated bytes before the node opened its data.
@@ -67,7 +71,8 @@ static STARTUP: AtomicU64 = AtomicU64::new(0);
 static GRAPHS: OnceLock<Graphs> = OnceLock::new();
 
 thread_local! {
-    /// The bytes that this thread has not flushed yet, plus the baseline. It has no destructor, so it is usable until the thread exits.
+    /// The bytes that this thread has not flushed yet, plus the baseline. It has no destructor, so it is
+    /// usable until the thread exits.
     static UNFLUSHED: Cell<i64> = const { Cell::new(ALWAYS_FLUSH) };
     /// The value to which a flush resets the thread's counter.
     static BASELINE: Cell<i64> = const { Cell::new(ALWAYS_FLUSH) };
@@ -92,7 +97,8 @@ fn bytes_in_blocks() -> u64 {
     u64::try_from(FLUSHED.load(Ordering::Relaxed) + (UNFLUSHED.get() - BASELINE.get())).unwrap_or(0)
 }
 
-/// The memory that is measured once. It is part of [`startup_bytes`], so it does not count towards `maxmemory`.
+/// The memory that is measured once. It is part of [`startup_bytes`], so it does not count towards
+/// `maxmemory`.
 fn fixed_bytes() -> u64 {
     BINARY_BYTES.load(Ordering::Relaxed) + OVERHEAD_BYTES.load(Ordering::Relaxed)
 }
@@ -102,7 +108,8 @@ pub(crate) fn count_graphs(graphs: Graphs) {
     let _first = GRAPHS.set(graphs);
 }
 
-/// Records the memory in use before the node opens its data. `anonymous_bytes` is the part of the RSS that no file backs.
+/// Records the memory in use before the node opens its data. `anonymous_bytes` is the part of the RSS that no
+/// file backs.
 pub(crate) fn record_startup(anonymous_bytes: u64) {
     let blocks = bytes_in_blocks();
     STARTUP.store(blocks, Ordering::Relaxed);
@@ -114,8 +121,8 @@ pub(crate) fn startup_bytes() -> u64 {
     STARTUP.load(Ordering::Relaxed) + fixed_bytes()
 }
 
-/// Sets the resident size of the binary, when the node starts serving. Only the first call counts, so that code that is paged in later does
-/// not bring the node closer to `maxmemory`.
+/// Sets the resident size of the binary, when the node starts serving. Only the first call counts, so that
+/// code that is paged in later does not bring the node closer to `maxmemory`.
 pub(crate) fn set_binary_bytes(bytes: u64) {
     let bytes = bytes + CODE_ALLOWANCE_BYTES;
     let _known = BINARY_BYTES.compare_exchange(0, bytes, Ordering::Relaxed, Ordering::Relaxed);
@@ -152,7 +159,8 @@ pub(crate) fn flush() {
     flush_counter(UNFLUSHED.get());
 }
 
-/// Flushes when its thread exits, and at every later allocation. The unflushed bytes would otherwise be miscounted forever.
+/// Flushes when its thread exits, and at every later allocation. The unflushed bytes would otherwise be
+/// miscounted forever.
 struct FlushOnExit;
 
 impl Drop for FlushOnExit {
@@ -163,7 +171,8 @@ impl Drop for FlushOnExit {
     }
 }
 
-/// Whether any block of `size` bytes has the alignment of `layout`. Asking mimalloc for an alignment doubles the cost of an allocation.
+/// Whether any block of `size` bytes has the alignment of `layout`. Asking mimalloc for an alignment doubles
+/// the cost of an allocation.
 #[inline]
 fn is_aligned_anyway(size: usize, layout: Layout) -> bool {
     /// What `malloc` guarantees for a block of at least this size.
@@ -176,8 +185,8 @@ fn block_bytes(size: usize) -> i64 {
     allocated_bytes(size) as i64
 }
 
-/// Counts the allocation (1) or release (-1) of a small block, unless the counter must be flushed. Returns whether it has. This makes no call,
-/// so the functions of the allocator save no registers.
+/// Counts the allocation (1) or release (-1) of a small block, unless the counter must be flushed. Returns
+/// whether it has. This makes no call, so the functions of the allocator save no registers.
 #[inline(always)]
 fn count_small(size: usize, sign: i64) -> bool {
     /// The block size for each number of words.
@@ -221,8 +230,8 @@ impl CountingAllocator {
     }
 }
 
-// SAFETY: every call is forwarded to mimalloc, for a large block possibly on another thread. Counting touches neither the layout nor the memory, does not allocate and does not
-// panic.
+// SAFETY: every call is forwarded to mimalloc, for a large block possibly on another thread. Counting touches
+// neither the layout nor the memory, does not allocate and does not panic.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if is_aligned_anyway(layout.size(), layout) && count_small(layout.size(), 1) {

@@ -1,8 +1,9 @@
 //! Names the request that a process was applying when it crashed.
 //!
-//! Every replica applies every entry, and replays it at each start until a snapshot covers it. A request that crashes one process therefore
-//! crashes all of them, at every start, and the operator needs its ID. A panic logs it at once. Other crashes, such as an OOM kill, log
-//! nothing. So a node writes its [progress](ApplyProgress) to a file, and the next start reads that file.
+//! Every replica applies every entry, and replays it at each start until a snapshot covers it. A request that
+//! crashes one process therefore crashes all of them, at every start, and the operator needs its ID. A panic
+//! logs it at once. Other crashes, such as an OOM kill, log nothing. So a node writes its
+//! [progress](ApplyProgress) to a file, and the next start reads that file.
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,
@@ -42,7 +43,8 @@ struct Marker {
 impl RecordFile for Marker {
     fn write(&mut self, record: &str) {
         if self.file.write_all_at(record.as_bytes(), 0).is_err() {
-            // The previous record may claim that the node has applied less than it has. No record claims nothing.
+            // The previous record may claim that the node has applied less than it has. No record claims
+            // nothing.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -87,11 +89,13 @@ fn without_deadlock<T: Send + 'static>(act: fn(&ApplyProgress) -> T) -> io::Resu
     result.recv_timeout(ABORT_TIMEOUT).map_err(io::Error::other)
 }
 
-/// Returns the time at which the previous process last served (Unix milliseconds), and a function that records it for this one.
+/// Returns the time at which the previous process last served (Unix milliseconds), and a function that
+/// records it for this one.
 pub(crate) fn last_served(dir: &Path) -> (Option<u64>, impl Fn(u64) + use<>) {
     let path = dir.join(SERVED);
     let last = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
-    // A busy disk blocks the write for longer than an election timeout (R20). A failed or skipped one only makes the next outage look longer.
+    // A busy disk blocks the write for longer than an election timeout (R20). A failed or skipped one only
+    // makes the next outage look longer.
     let (times, received) = mpsc::sync_channel::<u64>(1);
     let write = move || received.into_iter().for_each(|ms| drop(fs::write(&path, format!("{ms}\n"))));
     drop(thread::Builder::new().name("last-served".to_owned()).spawn(write));

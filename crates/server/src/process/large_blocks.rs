@@ -1,7 +1,9 @@
-//! Returns very large blocks to the kernel as soon as they are freed or grow, mostly on a thread of their own.
+//! Returns very large blocks to the kernel as soon as they are freed or grow, mostly on a thread of their
+//! own.
 //!
-//! mimalloc returns free pages to the kernel within some later call, on any thread. For a few large values that takes longer than an election
-//! timeout (R20). Until that call they stay resident, although `used_memory` shows them as free.
+//! mimalloc returns free pages to the kernel within some later call, on any thread. For a few large values
+//! that takes longer than an election timeout (R20). Until that call they stay resident, although
+//! `used_memory` shows them as free.
 
 #![allow(unsafe_code, reason = "it is part of the global allocator")]
 #![allow(clippy::disallowed_methods, reason = "the server binary creates the threads")]
@@ -46,7 +48,8 @@ impl Block {
         let (start, page) = (self.0.addr(), rustix::param::page_size());
         let end = (start + to.min(self.1.size())) / page * page;
         for at in ((start + from).next_multiple_of(page)..end).step_by(STEP_BYTES) {
-            // SAFETY: the range is within the block, and its contents are not needed. After an error mimalloc releases the pages.
+            // SAFETY: the range is within the block, and its contents are not needed. After an error mimalloc
+            // releases the pages.
             let _ = unsafe {
                 madvise(self.0.with_addr(at).cast(), STEP_BYTES.min(end - at), Advice::LinuxDontNeed)
             };
@@ -87,13 +90,15 @@ pub(super) unsafe fn free(memory: *mut u8, layout: Layout) {
     }
 }
 
-/// Resizes a large block. If it must move, the old pages are released during the copy, so the contents are never resident twice.
+/// Resizes a large block. If it must move, the old pages are released during the copy, so the contents are
+/// never resident twice.
 ///
 /// # Safety
 /// The contract is that of [`GlobalAlloc::realloc`] for mimalloc.
 #[cold]
 pub(super) unsafe fn resize(memory: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
-    // SAFETY: the caller guarantees a block of mimalloc with `layout`, and a valid new layout. The new block is larger, and distinct.
+    // SAFETY: the caller guarantees a block of mimalloc with `layout`, and a valid new layout. The new block
+    // is larger, and distinct.
     unsafe {
         if new_size <= mi_usable_size(memory.cast()) {
             return MiMalloc.realloc(memory, layout, new_size);

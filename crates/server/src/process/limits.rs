@@ -2,7 +2,8 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// File descriptors reserved for the node itself: log, snapshots, listeners, and the cluster bus with its unauthenticated connections.
+/// File descriptors reserved for the node itself: log, snapshots, listeners, and the cluster bus with its
+/// unauthenticated connections.
 const RESERVED_FILES: u64 = 512;
 /// Extra descriptors to request, because each shard has its own connections to each other node.
 const SHARD_FILES: u64 = 2048;
@@ -12,7 +13,8 @@ fn reserved_files(limit: u64) -> u64 {
     RESERVED_FILES.min(limit / 2)
 }
 
-/// The number of clients for which there are descriptors. More are refused, because the node stops if the log cannot open a new file.
+/// The number of clients for which there are descriptors. More are refused, because the node stops if the log
+/// cannot open a new file.
 pub(crate) fn clients_max() -> usize {
     let files = getrlimit(Resource::Nofile).current;
     files.map_or(usize::MAX, |files| usize::try_from(files - reserved_files(files)).unwrap_or(usize::MAX))
@@ -33,8 +35,8 @@ pub(crate) fn raise_open_files(maxclients: usize) -> Option<String> {
         return None;
     }
     Some(format!(
-        "maxclients {maxclients} needs {wanted} open files, but the limit is {target}: only {} clients can connect. Raise the limit \
-         (ulimit -n) or lower maxclients",
+        "maxclients {maxclients} needs {wanted} open files, but the limit is {target}: only {} clients can \
+         connect. Raise the limit (ulimit -n) or lower maxclients",
         clients_max()
     ))
 }

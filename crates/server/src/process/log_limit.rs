@@ -1,7 +1,7 @@
 //! The rate limit for all warnings and errors of the process, except the audit log.
 //!
-//! Each log statement has its own limits, so a flood hides no warning of another statement. What was suppressed is counted, and logged at
-//! the end of the minute and when the process ends.
+//! Each log statement has its own limits, so a flood hides no warning of another statement. What was
+//! suppressed is counted, and logged at the end of the minute and when the process ends.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -108,7 +108,8 @@ impl<S: Subscriber> Layer<S> for RateLimit {
 pub(crate) fn end_period() {
     let statements = std::mem::take(&mut *STATEMENTS.lock().unwrap_or_else(PoisonError::into_inner));
     for (count, last) in statements.into_values().flat_map(|statement| statement.suppressed.into_values()) {
-        tracing::warn!(target: SUMMARIES, "suppressed {count} similar lines in the last minute; the last was: {last}");
+        tracing::warn!(target: SUMMARIES, "suppressed {count} similar lines in the last minute; the last \
+             was: {last}");
     }
 }
 

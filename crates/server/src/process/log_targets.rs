@@ -1,5 +1,5 @@
-//! Checks the names in `log-levels` against the modules of this binary. Modules move between releases, and a name that matches none would
-//! have no effect.
+//! Checks the names in `log-levels` against the modules of this binary. Modules move between releases, and a
+//! name that matches none would have no effect.
 
 /// The modules of Quorate and the crates of its libraries, one to a line. `build.rs` writes the list.
 const MODULES: &str = include_str!(concat!(env!("OUT_DIR"), "/modules"));
@@ -7,7 +7,8 @@ const MODULES: &str = include_str!(concat!(env!("OUT_DIR"), "/modules"));
 const OTHER_TARGETS: [&str; 3] = ["quorate_audit", "quorate::script", "quorate::suppressed"];
 const SUGGESTIONS_MAX: usize = 3;
 
-/// A warning if `name` matches no target. Like the filter, it takes the name as a prefix. The modules of libraries are not checked.
+/// A warning if `name` matches no target. Like the filter, it takes the name as a prefix. The modules of
+/// libraries are not checked.
 pub(super) fn warning(name: &str) -> Option<String> {
     let prefix = match name.split_once("::") {
         Some((library, _)) if !library.starts_with("quorate") => library,

@@ -1,7 +1,7 @@
 //! Logging: one line per event, to stderr or a file.
 //!
-//! Each line goes to the file that currently has the configured name. Log rotation may therefore move the file at any time, with or without
-//! SIGHUP, as with Redis, which reopens its file for each line.
+//! Each line goes to the file that currently has the configured name. Log rotation may therefore move the
+//! file at any time, with or without SIGHUP, as with Redis, which reopens its file for each line.
 #![allow(clippy::disallowed_types, reason = "the log file of the process is not data: it needs no env")]
 
 use std::fs::File;
@@ -36,7 +36,8 @@ impl LogFile {
         Ok(Self { path, open })
     }
 
-    /// Reopens the path if the file was moved, replaced or deleted. On an error the old file stays open, so no line is lost.
+    /// Reopens the path if the file was moved, replaced or deleted. On an error the old file stays open, so
+    /// no line is lost.
     pub(crate) fn reopen_if_moved(&self) -> io::Result<()> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let id = |metadata: std::fs::Metadata| (metadata.dev(), metadata.ino());
@@ -63,7 +64,8 @@ impl Write for LogFile {
     }
 }
 
-/// Keeps each event on one line, even if it quotes text from a client. The formatter writes an event with a single call.
+/// Keeps each event on one line, even if it quotes text from a client. The formatter writes an event with a
+/// single call.
 struct OneLine<W>(W);
 
 impl<W: Write> Write for OneLine<W> {
@@ -90,7 +92,8 @@ impl<W: Write> Write for OneLine<W> {
     }
 }
 
-/// Sets up logging from `loglevel` and `logfile`, and applies later CONFIG SET changes of the level. Returns the log file, if any.
+/// Sets up logging from `loglevel` and `logfile`, and applies later CONFIG SET changes of the level. Returns
+/// the log file, if any.
 pub(crate) fn start(config: &Config) -> anyhow::Result<Option<LogFile>> {
     let file = match &*config.logfile() {
         "" => None,
@@ -140,8 +143,8 @@ fn warn_of_unknown_modules(parts: &[(String, LevelFilter)]) {
     }
 }
 
-/// Quorate's crates log at the requested level, and libraries log less. openraft is the quietest, because it warns of every missed
-/// heartbeat of an unreachable node, which would flood the log.
+/// Quorate's crates log at the requested level, and libraries log less. openraft is the quietest, because it
+/// warns of every missed heartbeat of an unreachable node, which would flood the log.
 fn targets(level: LogLevel, parts: &[(String, LevelFilter)]) -> Targets {
     let (own, libraries, openraft) = match level {
         LogLevel::Debug => (LevelFilter::TRACE, LevelFilter::DEBUG, LevelFilter::DEBUG),
@@ -157,7 +160,8 @@ fn targets(level: LogLevel, parts: &[(String, LevelFilter)]) -> Targets {
     parts.iter().fold(targets, |targets, (part, level)| targets.with_target(part.clone(), *level))
 }
 
-/// The only error of this target is a response that arrives after Raft has stopped, which can happen in any clean shutdown.
+/// The only error of this target is a response that arrives after Raft has stopped, which can happen in any
+/// clean shutdown.
 const HEARTBEATS: &str = "openraft::core::heartbeat::worker";
 
 /// The parameter with the log levels of individual modules.

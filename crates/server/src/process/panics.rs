@@ -1,5 +1,6 @@
-//! The panic hook. A panic that a command [contains](quorate_keyspace::contain) is logged and counted. Any other panic aborts the process,
-//! because no task may continue with state that another has left half updated.
+//! The panic hook. A panic that a command [contains](quorate_keyspace::contain) is logged and counted. Any
+//! other panic aborts the process, because no task may continue with state that another has left half
+//! updated.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -43,7 +44,8 @@ pub(crate) fn install() {
         report(panic);
         if let Some(entry) = crash_marker::current() {
             tracing::error!(
-                "this node is aborting after a panic while applying {entry}: {panic}. If this repeats, see {RUNBOOK}"
+                "this node is aborting after a panic while applying {entry}: {panic}. If this repeats, see \
+                 {RUNBOOK}"
             );
         }
         crash_marker::end();

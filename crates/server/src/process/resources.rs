@@ -1,8 +1,8 @@
 //! The memory and CPUs that are available to this process.
 //!
-//! The available memory is the minimum of the host's memory and the cgroup limits. A cgroup also limits its descendants, so every cgroup up
-//! to the root counts. In a container, `/proc/self/cgroup` may show the host's path although only its last element is mounted. The root is
-//! then the container's own cgroup.
+//! The available memory is the minimum of the host's memory and the cgroup limits. A cgroup also limits its
+//! descendants, so every cgroup up to the root counts. In a container, `/proc/self/cgroup` may show the
+//! host's path although only its last element is mounted. The root is then the container's own cgroup.
 #![allow(clippy::disallowed_methods, reason = "reads /proc and /sys about the host")]
 
 use std::fs;
@@ -10,7 +10,8 @@ use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
 
-/// The default of `queue-memory-limit`, the memory for commands and replies in flight. It follows `host-memory`, unless that is 0.
+/// The default of `queue-memory-limit`, the memory for commands and replies in flight. It follows
+/// `host-memory`, unless that is 0.
 pub(crate) fn default_queue_memory(configured_host_memory: u64) -> usize {
     share_for_queues(
         Some(configured_host_memory).filter(|bytes| *bytes > 0).or_else(host_memory).unwrap_or(0),
@@ -37,19 +38,20 @@ pub(crate) fn program() -> quorate_session::Program {
     }
 }
 
-/// The default number of threads that serve connections. More than 8 would only wait for the thread that executes commands.
+/// The default number of threads that serve connections. More than 8 would only wait for the thread that
+/// executes commands.
 pub(crate) fn default_cores() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().min(8))
 }
 
-/// The most I/O threads of a node with `cores`. On two cores, the second one is needed by the disk threads and the kernel's network
-/// code, and an I/O thread slows most commands. There it must be asked for.
+/// The most I/O threads of a node with `cores`. On two cores, the second one is needed by the disk threads
+/// and the kernel's network code, and an I/O thread slows most commands. There it must be asked for.
 pub(crate) fn io_threads(cores: usize, is_requested: bool) -> usize {
     if cores > 2 || is_requested { cores - 1 } else { 0 }
 }
 
-/// 25 % of the memory, because it comes on top of the data, whose size may be unlimited. But at least 1 GB, so that values of the maximum
-/// size (512 MB) can be in flight, as far as half of the memory allows.
+/// 25 % of the memory, because it comes on top of the data, whose size may be unlimited. But at least 1 GB,
+/// so that values of the maximum size (512 MB) can be in flight, as far as half of the memory allows.
 fn share_for_queues(machine: u64) -> usize {
     const WANTED: u64 = 1 << 30;
     // 0 means unknown.

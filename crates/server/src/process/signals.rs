@@ -1,5 +1,6 @@
-//! Signal handling. The first SIGTERM or SIGINT starts a graceful shutdown, and the second exits at once. While a node drains its
-//! connections (`shutdown-drain`), the second ends the drain and the third exits at once. SIGHUP never stops a node.
+//! Signal handling. The first SIGTERM or SIGINT starts a graceful shutdown, and the second exits at once.
+//! While a node drains its connections (`shutdown-drain`), the second ends the drain and the third exits at
+//! once. SIGHUP never stops a node.
 //!
 //! The immediate exit happens in the signal handler itself, so it works even if the process hangs.
 
@@ -56,7 +57,8 @@ pub(crate) fn ignore_sighup() -> io::Result<()> {
     flag::register(SIGHUP, Arc::default()).map(|_| ())
 }
 
-/// Reopens the log file at each SIGHUP. The configuration is not reloaded. Needs a tokio runtime with I/O enabled.
+/// Reopens the log file at each SIGHUP. The configuration is not reloaded. Needs a tokio runtime with I/O
+/// enabled.
 pub(crate) fn reopen_log_on_sighup(
     file: Option<LogFile>,
 ) -> io::Result<impl Future<Output = ()> + Send + 'static> {

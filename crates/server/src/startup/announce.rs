@@ -28,8 +28,9 @@ pub(crate) struct Announce {
 const ANNOUNCED_PORT: &str = "--announce or cluster-announce-port";
 
 impl Announce {
-    /// Takes each address from `--announce`, then from the `cluster-announce-*` parameters, then from the listen address. `http_given`
-    /// means that the HTTP port was configured, not derived from the client port.
+    /// Takes each address from `--announce`, then from the `cluster-announce-*` parameters, then from the
+    /// listen address. `http_given` means that the HTTP port was configured, not derived from the client
+    /// port.
     pub(crate) fn resolve(
         flag: Option<&str>,
         config: &Config,
@@ -54,7 +55,10 @@ impl Announce {
             "" if http_given || client_port.is_none() => format!("{host}:{}", http.port()),
             "" => {
                 let port = port.checked_add(HTTP_OFFSET).with_context(|| {
-                    format!("{ANNOUNCED_PORT}: port {port} + {HTTP_OFFSET} is not a valid HTTP port: set cluster-announce-http")
+                    format!(
+                        "{ANNOUNCED_PORT}: port {port} + {HTTP_OFFSET} is not a valid HTTP port: set \
+                             cluster-announce-http"
+                    )
                 })?;
                 format!("{host}:{port}")
             }
@@ -82,7 +86,8 @@ fn bracketed(host: &str) -> String {
     }
 }
 
-/// The bus address for a value of `--join`: the node's client `HOST:PORT`, followed by `@PORT` if the bus port is not that port + 10000.
+/// The bus address for a value of `--join`: the node's client `HOST:PORT`, followed by `@PORT` if the bus
+/// port is not that port + 10000.
 pub(crate) fn bus_address(addr: &str) -> anyhow::Result<String> {
     let Some((addr, bus)) = addr.rsplit_once('@') else {
         let (host, port) = host_and_port(addr)?;
@@ -96,8 +101,8 @@ pub(crate) fn bus_address(addr: &str) -> anyhow::Result<String> {
 fn shifted(port: u16, offset: u16) -> anyhow::Result<u16> {
     ensure!(
         port <= PORT_MAX,
-        "port {port}: a client port must be at most {PORT_MAX}, because the cluster bus uses that port + {BUS_OFFSET} unless \
-         cluster-announce-bus-port is set"
+        "port {port}: a client port must be at most {PORT_MAX}, because the cluster bus uses that port + \
+         {BUS_OFFSET} unless cluster-announce-bus-port is set"
     );
     Ok(port + offset)
 }

@@ -1,4 +1,5 @@
-//! Resolves and validates the options of `quorate server`. Invalid settings are rejected here, before the node touches its data.
+//! Resolves and validates the options of `quorate server`. Invalid settings are rejected here, before the
+//! node touches its data.
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,
@@ -80,7 +81,8 @@ pub(crate) struct NodeArgs {
 }
 
 impl NodeArgs {
-    /// Reads the configuration and checks that the node can start: values, addresses, ports and the data directory.
+    /// Reads the configuration and checks that the node can start: values, addresses, ports and the data
+    /// directory.
     pub(crate) fn resolve(command: &flags::Server) -> anyhow::Result<Self> {
         let Settings { config, command, mut notes } = Settings::read(command)?;
         let command = &command;
@@ -98,7 +100,8 @@ impl NodeArgs {
         let announce = Announce::resolve(command.announce.as_deref(), &config, open, given)?;
         ensure!(
             command.join.is_empty() || announce.is_reachable(),
-            "other nodes cannot reach {listen}: use --announce HOST:PORT, or --listen with this host's own address"
+            "other nodes cannot reach {listen}: use --announce HOST:PORT, or --listen with this host's own \
+             address"
         );
         let join = check_join(&command.join, &announce.addr)?;
         let secret = command.cluster_secret_file.as_deref().map(SecretFile::read).transpose()?;
@@ -169,7 +172,8 @@ impl NodeArgs {
             REDIS_DATA_FILES.iter().map(|name| self.data_dir.join(name)).find(|file| file.exists())
         {
             notes.push(format!(
-                "{} is Redis data and is not loaded: use `quorate import` to copy its keys into this database",
+                "{} is Redis data and is not loaded: use `quorate import` to copy its keys into this \
+                 database",
                 file.display()
             ));
         }
@@ -189,18 +193,19 @@ impl NodeArgs {
             let open = match (self.config.requirepass().is_empty(), self.config.protected_mode()) {
                 (false, _) => None,
                 (true, true) => Some(format!(
-                    "protected mode: clients on other hosts are refused on {listen} until a password is set (requirepass in the \
-                     --config file, or CONFIG SET requirepass from this host)"
+                    "protected mode: clients on other hosts are refused on {listen} until a password is set \
+                     (requirepass in the --config file, or CONFIG SET requirepass from this host)"
                 )),
                 (true, false) => Some(format!(
-                    "no password and no protected mode: any client that reaches {listen} can read and change everything"
+                    "no password and no protected mode: any client that reaches {listen} can read and change \
+                     everything"
                 )),
             };
             notes.extend(open);
             if self.config.tls_cluster() != BusTlsMode::On {
                 notes.push(format!(
-                    "the cluster bus on {bus} accepts only nodes that know the cluster secret, but its traffic is not encrypted: \
-                     keep it inside a trusted network, or set tls-cluster"
+                    "the cluster bus on {bus} accepts only nodes that know the cluster secret, but its \
+                     traffic is not encrypted: keep it inside a trusted network, or set tls-cluster"
                 ));
             }
         }
@@ -237,7 +242,8 @@ impl SecretFile {
     }
 }
 
-/// Refuses users beyond the limits. Earlier releases have accepted them, so a node that has run before starts with a warning.
+/// Refuses users beyond the limits. Earlier releases have accepted them, so a node that has run before starts
+/// with a warning.
 fn check_users(config: &Config, data_dir: &Path) -> anyhow::Result<Option<String>> {
     let Err(why) = config.check_users() else { return Ok(None) };
     ensure!(
@@ -286,11 +292,13 @@ fn base_address(listen: SocketAddr, config: &Config) -> anyhow::Result<SocketAdd
     }
     ensure!(
         port != 0,
-        "port 0 leaves clients no port: set tls-port or unixsocket. To refuse remote clients, use `bind 127.0.0.1`"
+        "port 0 leaves clients no port: set tls-port or unixsocket. To refuse remote clients, use `bind \
+         127.0.0.1`"
     );
     ensure!(
         port <= PORT_MAX || config.cluster_port() != 0,
-        "tls-port {port}: the bus listens on this port + 10000, so it must be at most {PORT_MAX} unless cluster-port is set"
+        "tls-port {port}: the bus listens on this port + 10000, so it must be at most {PORT_MAX} unless \
+         cluster-port is set"
     );
     Ok(SocketAddr::new(listen.ip(), port))
 }
@@ -349,7 +357,8 @@ fn check_ports(
         (
             bus,
             "the cluster bus",
-            "it is the client port + 10000 unless cluster-port is set; choose another port with --listen HOST:PORT",
+            "it is the client port + 10000 unless cluster-port is set; choose another port with --listen \
+             HOST:PORT",
         ),
         (http, "HTTP", "choose another port with --http-listen HOST:PORT"),
     ];
@@ -375,7 +384,8 @@ fn check_dir(dir: &Path) -> anyhow::Result<()> {
     });
     attempt.with_context(|| {
         format!(
-            "cannot write to the data directory {}: choose another with --data-dir, or give this user write permission",
+            "cannot write to the data directory {}: choose another with --data-dir, or give this user write \
+             permission",
             dir.display()
         )
     })

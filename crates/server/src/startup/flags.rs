@@ -40,12 +40,13 @@ pub(crate) struct Server {
     #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses")]
     pub(crate) listen: Option<String>,
 
-    /// Listen address for HTTP: /health/live, /health/ready, /status, /metrics, /dashboard [default: the client port + 3000]
+    /// Listen address for HTTP: /health/live, /health/ready, /status, /metrics, /dashboard [default: the
+    /// client port + 3000]
     #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses")]
     pub(crate) http_listen: Option<String>,
 
-    /// Address to advertise to clients and other nodes, if it differs from the listen address. The cluster-announce-* parameters set
-    /// separate addresses for the cluster bus and HTTP
+    /// Address to advertise to clients and other nodes, if it differs from the listen address. The
+    /// cluster-announce-* parameters set separate addresses for the cluster bus and HTTP
     #[arg(long, value_name = "HOST:PORT", help_heading = "Addresses")]
     pub(crate) announce: Option<String>,
 
@@ -53,33 +54,35 @@ pub(crate) struct Server {
     #[arg(long, value_name = "DIR", help_heading = "Storage")]
     pub(crate) data_dir: Option<PathBuf>,
 
-    /// Client address of a node in the cluster to join; may be repeated. Append @PORT if its bus port is not the client port + 10000. A
-    /// node that is already a member stays in its cluster, and uses these addresses only to find members that have moved
+    /// Client address of a node in the cluster to join; may be repeated. Append @PORT if its bus port is not
+    /// the client port + 10000. A node that is already a member stays in its cluster, and uses these
+    /// addresses only to find members that have moved
     #[arg(long, value_name = "HOST:PORT[@PORT]", help_heading = "Cluster")]
     pub(crate) join: Vec<String>,
 
-    /// File with the cluster's shared secret: a copy of DIR/cluster-secret from any member. Required to join. The first node generates a
-    /// secret, and every member stores it in its data directory
+    /// File with the cluster's shared secret: a copy of DIR/cluster-secret from any member. Required to join.
+    /// The first node generates a secret, and every member stores it in its data directory
     #[arg(long, value_name = "FILE", help_heading = "Cluster")]
     pub(crate) cluster_secret_file: Option<PathBuf>,
 
-    /// Create a new cluster immediately if DIR is empty. By default the node first waits 0.5 s in case an existing cluster expects a member
-    /// at this address
+    /// Create a new cluster immediately if DIR is empty. By default the node first waits 0.5 s in case an
+    /// existing cluster expects a member at this address
     #[arg(long, env = "QUORATE_FOUND", value_parser = FalseyValueParser::new(), help_heading = "Cluster")]
     pub(crate) found: bool,
 
-    /// If DIR is empty and every node in --join confirms that it has no data either, create the cluster; otherwise join it. --join must
-    /// list all other initial nodes by their advertised addresses
+    /// If DIR is empty and every node in --join confirms that it has no data either, create the cluster;
+    /// otherwise join it. --join must list all other initial nodes by their advertised addresses
     #[arg(long, env = "QUORATE_BOOTSTRAP", value_parser = FalseyValueParser::new(), help_heading = "Cluster")]
     pub(crate) bootstrap: bool,
 
-    /// For a node with a stable address, as in a StatefulSet. After joining, remove the previous member with this address. After being
-    /// removed, join as a new member at the next start and keep the old data in dropped-N
+    /// For a node with a stable address, as in a StatefulSet. After joining, remove the previous member with
+    /// this address. After being removed, join as a new member at the next start and keep the old data in
+    /// dropped-N
     #[arg(long, env = "QUORATE_REJOIN", value_parser = FalseyValueParser::new(), help_heading = "Cluster")]
     pub(crate) rejoin: bool,
 
-    /// Refuse to start unless DIR holds a node's data, regardless of other options. Use it for a service after its first start, where an
-    /// empty DIR means that the disk is not mounted
+    /// Refuse to start unless DIR holds a node's data, regardless of other options. Use it for a service
+    /// after its first start, where an empty DIR means that the disk is not mounted
     #[arg(long, env = "QUORATE_EXISTING", value_parser = FalseyValueParser::new(), help_heading = "Cluster")]
     pub(crate) existing: bool,
 
@@ -91,8 +94,8 @@ pub(crate) struct Server {
     #[arg(long, value_name = "NAME", help_heading = "Cluster")]
     pub(crate) zone: Option<String>,
 
-    /// data: can vote and become leader; reader: a non-voting read replica; witness: votes and stores the Raft log, but holds no data
-    /// [default: its previous role, or data]
+    /// data: can vote and become leader; reader: a non-voting read replica; witness: votes and stores the
+    /// Raft log, but holds no data [default: its previous role, or data]
     #[arg(long, value_name = "ROLE", value_parser = parse_role, help_heading = "Cluster")]
     pub(crate) role: Option<Role>,
 
@@ -104,25 +107,28 @@ pub(crate) struct Server {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=NODE_ID_MAX), help_heading = "Cluster")]
     pub(crate) node_id: Option<u64>,
 
-    /// Region of this node. The region of the voters is the primary, and a second region is its standby [default: its previous region]
+    /// Region of this node. The region of the voters is the primary, and a second region is its standby
+    /// [default: its previous region]
     #[arg(long, value_name = "NAME", help_heading = "Regions")]
     pub(crate) region: Option<String>,
 
-    /// Join the standby region of the cluster that has a node at this client address; may be repeated. Like --join, but needs --region
+    /// Join the standby region of the cluster that has a node at this client address; may be repeated. Like
+    /// --join, but needs --region
     #[arg(long, value_name = "HOST:PORT[@PORT]", help_heading = "Regions")]
     pub(crate) follow: Vec<String>,
 
-    /// Client address of the arbiter, a separate cluster at a third site; may be repeated. The standby region then takes over
-    /// automatically. Give it to all nodes. With rediss:// before it, the connection uses TLS
+    /// Client address of the arbiter, a separate cluster at a third site; may be repeated. The standby region
+    /// then takes over automatically. Give it to all nodes. With rediss:// before it, the connection uses TLS
     #[arg(long, value_name = "HOST:PORT", help_heading = "Regions")]
     pub(crate) region_arbiter: Vec<String>,
 
-    /// Number of CPU cores for client connections and for applying heavy writes of different shards in parallel [default: all cores, at
-    /// most 8]
+    /// Number of CPU cores for client connections and for applying heavy writes of different shards in
+    /// parallel [default: all cores, at most 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64), help_heading = "Configuration")]
     pub(crate) cores: Option<u16>,
 
-    /// Cache an HTTP origin under a key prefix: read missing keys through from it, and forward writes to it; may be repeated
+    /// Cache an HTTP origin under a key prefix: read missing keys through from it, and forward writes to it;
+    /// may be repeated
     #[arg(long, value_name = "PREFIX URL [ttl=MS] [write=behind|through]", help_heading = "Configuration")]
     pub(crate) origin: Vec<String>,
 
@@ -134,8 +140,8 @@ pub(crate) struct Server {
     #[arg(long, value_name = "NAME=VALUE", help_heading = "Configuration")]
     pub(crate) set: Vec<String>,
 
-    /// Keep the cluster's current value of these cluster-wide parameters (or of cluster-secret), and only warn if the configured value
-    /// changes
+    /// Keep the cluster's current value of these cluster-wide parameters (or of cluster-secret), and only
+    /// warn if the configured value changes
     #[arg(long, value_name = "NAME,...", env = "QUORATE_KEEP", value_delimiter = ',', value_parser = parse_kept, help_heading = "Configuration")]
     pub(crate) keep: Vec<&'static str>,
 }

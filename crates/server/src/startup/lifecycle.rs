@@ -1,5 +1,5 @@
-//! Membership changes of a node that an orchestrator manages: it leaves its cluster on request, and with `--rejoin` it returns after it
-//! has lost its data or was removed.
+//! Membership changes of a node that an orchestrator manages: it leaves its cluster on request, and with
+//! `--rejoin` it returns after it has lost its data or was removed.
 //!
 //! The state is in the data directory, so that each step survives a crash:
 //!
@@ -124,7 +124,8 @@ impl Lifecycle {
         self.data_dir.join(LEAVE).exists()
     }
 
-    /// Removes this node from its cluster. It keeps voting until the removal is committed, so several nodes can leave at once.
+    /// Removes this node from its cluster. It keeps voting until the removal is committed, so several nodes
+    /// can leave at once.
     pub(crate) async fn leave(&self, cluster: &Cluster, drain: Duration) {
         let id = cluster.node_id();
         tracing::info!("node {id} is leaving the cluster");
@@ -172,7 +173,8 @@ impl Lifecycle {
     }
 }
 
-/// Keeps the data of a member that others have removed: a recovery or a takeover may have lost writes that only it has.
+/// Keeps the data of a member that others have removed: a recovery or a takeover may have lost writes that
+/// only it has.
 fn retire_old_data(dir: &Path) -> io::Result<()> {
     let old = dir.join(REMOVED);
     if old.join(LEFT).exists() {
@@ -237,7 +239,8 @@ async fn remove_predecessors(cluster: Cluster) {
     }
 }
 
-/// Warns while the secret in the configured file differs from that in the data directory. Both may change while the node runs.
+/// Warns while the secret in the configured file differs from that in the data directory. Both may change
+/// while the node runs.
 async fn compare_secret(cluster: Cluster, configured: PathBuf, stored: PathBuf) {
     let read = |path: &Path| Secret::parse(&fs::read(path).ok()?).ok();
     let mut last = String::new();
@@ -246,7 +249,8 @@ async fn compare_secret(cluster: Cluster, configured: PathBuf, stored: PathBuf) 
         let differs = tokio::task::spawn_blocking(move || read(&paths.0) != read(&paths.1)).await;
         let warning = differs.unwrap_or(false).then(|| {
             format!(
-                "{} does not hold the cluster secret, so a new node cannot join with it: replace it with the contents of {}",
+                "{} does not hold the cluster secret, so a new node cannot join with it: replace it with the \
+                 contents of {}",
                 configured.display(),
                 stored.display()
             )

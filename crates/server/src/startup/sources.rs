@@ -1,4 +1,5 @@
-//! Records where a node's cluster-wide settings come from. This decides whether a restart applies a changed value.
+//! Records where a node's cluster-wide settings come from. This decides whether a restart applies a changed
+//! value.
 
 use std::fs;
 use std::path::Path;

@@ -223,7 +223,8 @@ Examples:
   quorate check --addr 10.0.0.1:6379
       Check the cluster before it goes into production, and before upgrading each node.";
 
-/// Check that this host and the cluster are ready for production or an upgrade. Exits with 0 only if all checks pass.
+/// Check that this host and the cluster are ready for production or an upgrade. Exits with 0 only if all
+/// checks pass.
 #[derive(Debug, Args)]
 #[command(after_help = CHECK_EXAMPLES)]
 pub(crate) struct Check {

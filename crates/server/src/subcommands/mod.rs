@@ -1,4 +1,5 @@
-//! The subcommands that have no crate of their own: `check`, `proxy`, `region`, `replay`, `status` and `upgrade`. `status` and `check` share `overview`.
+//! The subcommands that have no crate of their own: `check`, `proxy`, `region`, `replay`, `status` and
+//! `upgrade`. `status` and `check` share `overview`.
 
 pub(crate) mod check;
 pub(crate) mod overview;

@@ -7,7 +7,8 @@ use quorate_client::admin::{NodeView, Shard};
 /// Shown if `backup-to` is set but no node reports a time up to which the cluster can be restored.
 pub(crate) const NO_BACKUP_YET: &str = "no node confirms a restorable backup yet";
 
-/// The nodes whose view counts: the ready ones, or all if none is ready. A partitioned node's view reflects only its own isolation.
+/// The nodes whose view counts: the ready ones, or all if none is ready. A partitioned node's view reflects
+/// only its own isolation.
 fn trusted_views<'a>(views: &[&'a NodeView]) -> Vec<&'a NodeView> {
     let is_any_ready = views.iter().any(|view| view.not_ready.is_none());
     views.iter().copied().filter(|view| view.not_ready.is_none() || !is_any_ready).collect()
@@ -32,15 +33,16 @@ pub(crate) fn warnings(views: &[&NodeView]) -> Vec<String> {
     raised.into_iter().map(line).collect()
 }
 
-/// How many more voters may fail, as the minimum over all shards. -1 means that a shard has lost its quorum; `None`, that no node reports
-/// it.
+/// How many more voters may fail, as the minimum over all shards. -1 means that a shard has lost its quorum;
+/// `None`, that no node reports it.
 pub(crate) fn failures_to_spare(views: &[&NodeView]) -> Option<i64> {
     // A recovering voter is not ready, and is the only node that knows that it does not vote.
     let with_quorum = views.iter().filter(|view| view.failures_to_spare >= Some(0));
     trusted_views(views).iter().chain(with_quorum).filter_map(|view| view.failures_to_spare).min()
 }
 
-/// The state of each shard, preferably from a node that knows its leader. A leader that is not among `views` is reported as no leader.
+/// The state of each shard, preferably from a node that knows its leader. A leader that is not among `views`
+/// is reported as no leader.
 pub(crate) fn shards(views: &[&NodeView]) -> Vec<Shard> {
     let mut shards = BTreeMap::<u64, Shard>::new();
     for shard in trusted_views(views).iter().flat_map(|view| &view.shards) {

@@ -19,7 +19,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Send a QUORATE REGION command, and print its reply.
 ///
-/// The command is repeated for ten minutes while the reply is TRYAGAIN, LOADING or CLUSTERDOWN. Exits with 1 on any other error.
+/// The command is repeated for ten minutes while the reply is TRYAGAIN, LOADING or CLUSTERDOWN. Exits with 1
+/// on any other error.
 #[derive(Debug, Args)]
 pub(crate) struct Region {
     /// The words after QUORATE REGION, such as STATUS or JOIN HOST:PORT

@@ -31,7 +31,8 @@ struct Report {
     backups_oldest_ms: Option<u64>,
     /// Whether `backup-to` is set.
     backups_enabled: bool,
-    /// How many more voters may fail, as the minimum over all shards. -1 means that a shard has lost its quorum.
+    /// How many more voters may fail, as the minimum over all shards. -1 means that a shard has lost its
+    /// quorum.
     failures_to_spare: Option<i64>,
     /// How long at least one shard was unavailable.
     downtime: Vec<Downtime>,
@@ -42,7 +43,8 @@ struct Report {
 }
 
 impl Report {
-    /// Also checks readiness, because a shard keeps naming its leader for a while after the leader has died or lost its quorum.
+    /// Also checks readiness, because a shard keeps naming its leader for a while after the leader has died
+    /// or lost its quorum.
     fn is_serving(&self) -> bool {
         self.leader.is_some()
             && self.shards.iter().all(|shard| shard.leader.is_some())
@@ -66,7 +68,8 @@ struct Row {
     error: Option<String>,
 }
 
-/// Queries all nodes and prints the report. The exit code is 1 if any shard has no leader or no node is ready.
+/// Queries all nodes and prints the report. The exit code is 1 if any shard has no leader or no node is
+/// ready.
 pub(crate) fn run(command: &Status) -> anyhow::Result<ExitCode> {
     let (addr, login) = command.login.resolve("--addr", &command.addr)?;
     let connect = |addr: &str| login.open(addr, REPLY_TIMEOUT);
@@ -79,8 +82,8 @@ pub(crate) fn run(command: &Status) -> anyhow::Result<ExitCode> {
             text if text.contains("NOAUTH") => "requires a password: set QUORATE_PASSWORD or use --password",
             text if text.contains("WRONGPASS") => "rejects the user or the password",
             _ if error.downcast_ref().is_some_and(is_closed) => {
-                "closed the connection without a reply. Is this its client port, and does that need --tls? By default, the port of the \
-                 cluster bus is 10000 higher"
+                "closed the connection without a reply. Is this its client port, and does that need --tls? \
+                 By default, the port of the cluster bus is 10000 higher"
             }
             _ => "is unreachable",
         };
@@ -131,7 +134,8 @@ fn report(members: Vec<Member>, views: Vec<io::Result<NodeView>>) -> Report {
         view.as_ref().is_ok_and(|view| view.not_ready.is_none() || view.reads_first_shard)
     };
     let is_up = |id| members.iter().zip(&views).any(|(member, view)| member.id == id && leads(view));
-    // An unreachable leader does not count: its followers just have not noticed yet. Neither does a leader without a quorum.
+    // An unreachable leader does not count: its followers just have not noticed yet. Neither does a leader
+    // without a quorum.
     let leader = leader.filter(|id| is_up(*id));
     let end = members
         .iter()
@@ -253,7 +257,8 @@ fn show_shard(shard: &Shard) -> String {
     match leader {
         Some(leader) => {
             format!(
-                "shard {number}: node {leader} leads, slots {slots}, {keys} keys, {bytes} bytes, on nodes {nodes:?}"
+                "shard {number}: node {leader} leads, slots {slots}, {keys} keys, {bytes} bytes, on nodes \
+                 {nodes:?}"
             )
         }
         None => format!(

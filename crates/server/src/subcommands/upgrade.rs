@@ -27,7 +27,8 @@ pub(crate) fn run(command: &Upgrade) -> anyhow::Result<ExitCode> {
 
 /// Show when the cluster version will be raised after a rolling upgrade, or raise it now.
 ///
-/// Until it is raised, each node can be rolled back to its previous release. Exits with 1 if --now is refused.
+/// Until it is raised, each node can be rolled back to its previous release. Exits with 1 if --now is
+/// refused.
 #[derive(Debug, Args)]
 pub(crate) struct Upgrade {
     /// Address of any node of the cluster

@@ -1,7 +1,8 @@
 //! A copy of the ACL users, cached in a file beside the log.
 //!
-//! After a restart a node knows its users for certain only once it has caught up, which never happens without a majority. Until then the
-//! cached users decide who may query the node's status: operators authenticate as usual, and other clients learn nothing.
+//! After a restart a node knows its users for certain only once it has caught up, which never happens without
+//! a majority. Until then the cached users decide who may query the node's status: operators authenticate as
+//! usual, and other clients learn nothing.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -31,7 +32,8 @@ pub(super) struct UserCache {
     env: Env,
     path: Arc<Path>,
     users: RefCell<Option<Arc<Acl>>>,
-    /// The hash of the file, or of the write in progress. The text itself would double the memory of the users.
+    /// The hash of the file, or of the write in progress. The text itself would double the memory of the
+    /// users.
     digest: Cell<u128>,
     /// The users have changed since the last write began.
     is_outdated: Cell<bool>,
@@ -43,7 +45,8 @@ impl UserCache {
     pub(super) fn open(env: Env, dir: &Path) -> Self {
         let path: Arc<Path> = dir.join(FILE).into();
         let text = read(&env, &path).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read the cached ACL users: clients cannot authenticate until this node has caught up");
+            tracing::warn!(%error, "cannot read the cached ACL users: clients cannot authenticate until this \
+                 node has caught up");
             Bytes::new()
         });
         let users = RefCell::new(parse(&text).map(Arc::new));

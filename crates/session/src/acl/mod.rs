@@ -32,7 +32,8 @@ pub(crate) struct Access {
     is_open: Cell<bool>,
     on_change: RefCell<Option<OnChange>>,
     cached: Rc<UserCache>,
-    /// Whether the node has applied everything that was committed when it started. Later changes are not replay.
+    /// Whether the node has applied everything that was committed when it started. Later changes are not
+    /// replay.
     has_caught_up: Cell<bool>,
     pub(crate) acl_log: AclLog,
     /// A copy of `users` for other threads.

@@ -1,4 +1,5 @@
-//! The ACL subcommands that concern only this connection or node, and the hashing of passwords before they reach the log.
+//! The ACL subcommands that concern only this connection or node, and the hashing of passwords before they
+//! reach the log.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -21,17 +22,19 @@ const RULES_AT: usize = 3;
 
 const TOO_LONG: CommandError = CommandError::fixed("ERR the rules of a user may have at most 1 MiB");
 const NO_FILE: CommandError = CommandError::fixed(
-    "ERR This Redis instance is not configured to use an ACL file. Users are in the log of the cluster, on every node: \
-     there is nothing to save, and nothing to load",
+    "ERR This Redis instance is not configured to use an ACL file. Users are in the log of the cluster, on \
+     every node: there is nothing to save, and nothing to load",
 );
 const BAD_BITS: CommandError = CommandError::fixed(
-    "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to 4096",
+    "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to \
+     4096",
 );
 const GENPASS_BITS: i64 = 256;
 const GENPASS_BITS_MAX: i64 = 4096;
 const LOG_DEFAULT: i64 = 10;
 
-/// Replaces the passwords in a command with hashes, so that none reaches the Raft log, SLOWLOG or MONITOR. `None` if there are none.
+/// Replaces the passwords in a command with hashes, so that none reaches the Raft log, SLOWLOG or MONITOR.
+/// `None` if there are none.
 ///
 /// Also rejects ACL rules that can never be valid.
 pub(crate) fn without_passwords(

@@ -91,13 +91,14 @@ async fn reconnect(node: &Node, addresses: &[String]) -> Result<String, CommandE
             Err(CommandError::fixed("TRYAGAIN this region has just ended its membership"))
         }
         Err(error) => Err(refusal(format_args!(
-            "this cluster is already an active-active region, and reaches no other region of its group there: {error}"
+            "this cluster is already an active-active region, and reaches no other region of its group \
+             there: {error}"
         ))),
     }
 }
 
-/// The names of the users that a first copy has changed or removed. The default user of a new cluster does not count. For a
-/// former member, the users that it adds count too, because that may have deleted them.
+/// The names of the users that a first copy has changed or removed. The default user of a new cluster does
+/// not count. For a former member, the users that it adds count too, because that may have deleted them.
 fn replaced_users(before: &Acl, after: &Acl, was_member: bool) -> Vec<String> {
     let is_in =
         |user: &User, users: &Acl| users.get(user.name()).is_some_and(|other| other.has_rules_of(user));
@@ -145,12 +146,14 @@ pub(super) async fn join(node: &Node, addresses: &[String], is_forced: bool) -> 
     let own_level = node.replica.with_keyspace(|k| k.level().level);
     if level != i64::from(own_level) {
         return Err(refusal(format_args!(
-            "cannot join: the group has cluster version {level}, and this cluster has {own_level}. Raise the lower one with QUORATE UPGRADE"
+            "cannot join: the group has cluster version {level}, and this cluster has {own_level}. Raise the \
+             lower one with QUORATE UPGRADE"
         )));
     }
     if is_open && !users.allows_anonymous() && !is_forced {
         return Err(refusal(
-            "this cluster requires a password, but the group does not, and JOIN replaces the users: set requirepass in the primary region first, or add FORCE",
+            "this cluster requires a password, but the group does not, and JOIN replaces the users: set \
+             requirepass in the primary region first, or add FORCE",
         ));
     }
     let words = [own.name, own.cluster.to_string(), node.databases().to_string()]
@@ -219,7 +222,8 @@ pub(super) async fn leave(node: &Node) -> Result<String, CommandError> {
     Ok("OK".to_owned())
 }
 
-/// Refuses a takeover from a region whose writes still arrive. It waits until a region that has just failed counts as unreachable.
+/// Refuses a takeover from a region whose writes still arrive. It waits until a region that has just failed
+/// counts as unreachable.
 async fn check_lost(node: &Node, names: &[String]) -> Result<(), CommandError> {
     let is_live = |region: &ActiveRegion| {
         names.contains(&region.name) && ["connected", "relayed", "merging", "newer"].contains(&region.state)
@@ -228,7 +232,8 @@ async fn check_lost(node: &Node, names: &[String]) -> Result<(), CommandError> {
     while let Some(region) = node.active_regions().regions.into_iter().find(is_live) {
         if begun.elapsed() > LOST_TIMEOUT {
             return Err(refusal(format_args!(
-                "region {} is {}, and a takeover makes its last writes void: use SWITCH, WRITERS and REMOVE, or add FORCE",
+                "region {} is {}, and a takeover makes its last writes void: use SWITCH, WRITERS and REMOVE, \
+                 or add FORCE",
                 region.name, region.state
             )));
         }

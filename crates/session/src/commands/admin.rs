@@ -28,7 +28,8 @@ pub(super) fn number(arg: &[u8]) -> Result<i64, CommandError> {
     if n < 0 { Err(CommandError::fixed("ERR value is out of range, must be positive")) } else { Ok(n) }
 }
 
-/// Waits until `wanted` other replicas have the connection's last write in their logs. Returns how many have it.
+/// Waits until `wanted` other replicas have the connection's last write in their logs. Returns how many have
+/// it.
 async fn replicas(node: &Node, connection: &Connection, wanted: i64, limit: Option<Duration>) -> i64 {
     let deadline = limit.map(|l| Instant::now() + l);
     let written = node.written_by(connection);
@@ -54,7 +55,8 @@ async fn synced_replicas(node: &Node, connection: &Connection, wanted: i64, limi
             .map_or(SYNC_REQUEST_TIMEOUT, |d| d.duration_since(Instant::now()).min(SYNC_REQUEST_TIMEOUT));
         let of_shards = node.shards.all().iter().zip(&written);
         let of_shards = of_shards.map(|(shard, index)| shard.replicas_synced(*index, wanted.max(1), left));
-        // The last request may get too little time for an answer. Earlier answers still hold, because those copies are on disk.
+        // The last request may get too little time for an answer. Earlier answers still hold, because those
+        // copies are on disk.
         have = have.max(join_all(of_shards).await.into_iter().min().unwrap_or(0));
         let late = deadline.is_some_and(|d| Instant::now() >= d);
         if have >= wanted || late || is_cancelled(connection) {
@@ -99,8 +101,8 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-/// Closes the connection without a reply, as Redis does, if the client has closed its sending side and would have to wait. Returns whether
-/// it did.
+/// Closes the connection without a reply, as Redis does, if the client has closed its sending side and would
+/// have to wait. Returns whether it did.
 fn close_if_abandoned(connection: &Connection, wanted: i64, have: i64) -> bool {
     let ends = have < wanted && connection.input.is_closed();
     if ends {
@@ -121,7 +123,8 @@ fn parse_wait(args: &[impl AsRef<[u8]>]) -> Result<(i64, Option<Duration>), Comm
     Ok((wanted, timeout(args[2].as_ref())?))
 }
 
-/// Parses the arguments of WAITAOF: the number of replicas and the timeout. `numlocal` is validated and otherwise ignored.
+/// Parses the arguments of WAITAOF: the number of replicas and the timeout. `numlocal` is validated and
+/// otherwise ignored.
 fn parse_waitaof(args: &[impl AsRef<[u8]>]) -> Result<(i64, Option<Duration>), CommandError> {
     let local = quorate_resp::parse_integer(args[1].as_ref()).ok_or(CommandError::NOT_AN_INTEGER)?;
     if !(0..=1).contains(&local) {
@@ -158,7 +161,8 @@ async fn is_stored_by_standby(node: &Node, connection: &Connection) -> bool {
     node.cluster.is_stored_by_standby(connection.position.written.get()).await
 }
 
-/// `WAIT numregions timeout` of QUORATE REGION: replies with the number of other regions that have the connection's last write.
+/// `WAIT numregions timeout` of QUORATE REGION: replies with the number of other regions that have the
+/// connection's last write.
 pub(super) async fn wait_for_region(node: &Node, connection: &Connection, args: &[Vec<u8>]) {
     let (wanted, limit) = match parse_wait(args) {
         Ok(parsed) => parsed,
@@ -196,8 +200,8 @@ pub(super) async fn wait_for_region(node: &Node, connection: &Connection, args: 
     }
 }
 
-/// WAITAOF counts only fsynced copies. It always syncs the local log, because the majority that acknowledged a write may not include this
-/// node.
+/// WAITAOF counts only fsynced copies. It always syncs the local log, because the majority that acknowledged
+/// a write may not include this node.
 pub(super) async fn waitaof(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let (wanted, limit) = match parse_waitaof(&args) {
         Ok(parsed) => parsed,
@@ -219,7 +223,8 @@ pub(super) async fn waitaof(node: Rc<Node>, connection: Rc<Connection>, args: Ve
     });
 }
 
-/// The number of replicas known to have the connection's last write, without waiting. Only the leader knows of any.
+/// The number of replicas known to have the connection's last write, without waiting. Only the leader knows
+/// of any.
 fn replicas_now(cx: &Cx<'_>) -> i64 {
     if cx.node.shards.is_multi_shard() {
         // Other nodes lead some of the shards.

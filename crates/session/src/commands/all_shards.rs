@@ -1,7 +1,7 @@
 //! DBSIZE, KEYS, SCAN and RANDOMKEY with several shards: scatter and gather.
 //!
-//! Each shard is read at its own instant between request and reply, and the results are merged. A connection with redirects gets only
-//! the [keys of this node](super::own_keys), except from CLUSTERSCAN.
+//! Each shard is read at its own instant between request and reply, and the results are merged. A connection
+//! with redirects gets only the [keys of this node](super::own_keys), except from CLUSTERSCAN.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -75,8 +75,8 @@ pub(crate) async fn execute(
     connection.write_reply(connection.position.written.get(), &mut |reply| reply.error(&error));
 }
 
-/// Passes a read barrier on all shards and waits for their current locks to be released: those transactions may have committed and been
-/// acknowledged. Later locks are not waited for.
+/// Passes a read barrier on all shards and waits for their current locks to be released: those transactions
+/// may have committed and been acknowledged. Later locks are not waited for.
 async fn wait_for_shards(node: &Node, count: usize) -> Result<(), CommandError> {
     read_barrier(&node.gateway, 0..count).await?;
     try_join_all(node.shards.all().iter().map(|shard| until_released(&node.gateway, shard, None)))
@@ -115,8 +115,8 @@ async fn query_remote_shards(
     join_all(each).await.into_iter().flatten().collect()
 }
 
-/// Replies if the shard count is unchanged and the results cover each slot exactly once (R45). `Err` lists the shards that must apply
-/// another entry first.
+/// Replies if the shard count is unchanged and the results cover each slot exactly once (R45). `Err` lists
+/// the shards that must apply another entry first.
 fn try_reply(
     node: &Node,
     connection: &Connection,
@@ -221,11 +221,11 @@ fn write_keys<'a>(node: &Node, reply: &mut Reply<'_>, keys: impl Iterator<Item =
     keys.into_iter().for_each(|key| reply.bulk(bytes(key)));
 }
 
-/// Merges SCAN replies. All shards order keys alike, so a cursor means the same in each. The next cursor is the lowest that any shard
-/// returned. Keys beyond it are dropped, and found again by the next call.
+/// Merges SCAN replies. All shards order keys alike, so a cursor means the same in each. The next cursor is
+/// the lowest that any shard returned. Keys beyond it are dropped, and found again by the next call.
 ///
-/// While the cluster version is raised, shards differ in the format of their cursors. The comparison therefore uses hashes. A short cursor
-/// that is read as a long one moves the scan back, so no key is missed.
+/// While the cluster version is raised, shards differ in the format of their cursors. The comparison
+/// therefore uses hashes. A short cursor that is read as a long one moves the scan back, so no key is missed.
 fn write_scan_page(node: &Node, reply: &mut Reply<'_>, answers: &[Value]) {
     let format = node.replica.with_keyspace(|k| CursorFormat::of(k.level()));
     let cursor = |answer: &Value| u64::try_from(parse_integer(bytes(items(answer).first()?))?).ok();

@@ -71,8 +71,8 @@ fn verify_credentials<'a>(users: &'a Acl, name: &[u8], hash: &[u8; 32]) -> Optio
     users.get(name).filter(fits)
 }
 
-/// Authenticates a client as the user that its certificate names (`tls-auth-clients-user`). A client that connects before the node has
-/// caught up must use AUTH instead.
+/// Authenticates a client as the user that its certificate names (`tls-auth-clients-user`). A client that
+/// connects before the node has caught up must use AUTH instead.
 pub(crate) fn log_in_by_certificate(node: &Node, connection: &Connection, name: &str) {
     if !node.is_ready() {
         return;
@@ -82,8 +82,8 @@ pub(crate) fn log_in_by_certificate(node: &Node, connection: &Connection, name: 
     }
 }
 
-/// Revalidates the clients that authenticated against the cached users, once the node has caught up. A client whose credentials are no
-/// longer valid is disconnected.
+/// Revalidates the clients that authenticated against the cached users, once the node has caught up. A client
+/// whose credentials are no longer valid is disconnected.
 pub(crate) fn revalidate_logins(node: &Node) {
     let users = node.access.users();
     for connection in node.clients() {
@@ -131,9 +131,9 @@ pub(super) fn hello(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comma
     }
     if !cx.connection.auth.authenticated.get() && !known_users(cx)?.allows_anonymous() {
         return Err(CommandError::fixed(
-            "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH \
-             <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the \
-             same time",
+            "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> \
+             AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol \
+             version at the same time",
         ));
     }
     if let Some(name) = name {

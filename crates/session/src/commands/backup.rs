@@ -21,7 +21,8 @@ use crate::node::call::Call;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the snapshots have started.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// How often a backup is attempted if shards are added or snapshots replaced meanwhile, and the pause between attempts.
+/// How often a backup is attempted if shards are added or snapshots replaced meanwhile, and the pause between
+/// attempts.
 const TRIES: (usize, Duration) = (20, Duration::from_millis(200));
 
 /// The setting with the entry of shard 0 after which a base backup was last requested.
@@ -36,10 +37,12 @@ const TOO_BUSY: CommandError = CommandError::fixed(
     "TRYAGAIN too much was written while the snapshots of the shards began: there is no backup yet",
 );
 const WHICH_SHARD: CommandError = CommandError::fixed(
-    "ERR this cluster has several shards, and the log of one is not a backup: use `quorate backup` of its version",
+    "ERR this cluster has several shards, and the log of one is not a backup: use `quorate backup` of its \
+     version",
 );
 const USAGE: CommandError = CommandError::fixed(
-    "ERR usage: QUORATE BACKUP NOW | BEGIN | READ offset | CLUSTER | SHARDS | LOG index term [shard] | POSITION index shard | FORK cluster",
+    "ERR usage: QUORATE BACKUP NOW | BEGIN | READ offset | CLUSTER | SHARDS | LOG index term [shard] | \
+     POSITION index shard | FORK cluster",
 );
 const BEHIND: CommandError = CommandError::fixed(
     "CLUSTERDOWN this node cannot determine the last acknowledged write: a backup from it might lack writes",
@@ -52,10 +55,11 @@ const NOT_BEGUN: CommandError =
 /// - `NOW` makes the node that ships to `backup-to` start a base backup.
 /// - `BEGIN` writes a snapshot, and returns the cluster ID, the snapshot's last entry and its size.
 /// - `READ offset` returns the next bytes of that snapshot. An empty string marks the end.
-/// - `LOG index term [shard]` returns the entries after the given one, if there are any yet. It returns nil if this node's log does not
-///   continue from there.
+/// - `LOG index term [shard]` returns the entries after the given one, if there are any yet. It returns nil
+///   if this node's log does not continue from there.
 /// - `CLUSTER` returns the cluster ID, and `SHARDS` the number of logs.
-/// - `POSITION index shard` returns the term and the running digest of an entry, or nil if the committed log ends before it.
+/// - `POSITION index shard` returns the term and the running digest of an entry, or nil if the committed log
+///   ends before it.
 /// - `FORK cluster` replaces that cluster ID with a random one.
 pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let done = match &args[2..] {
@@ -105,8 +109,9 @@ async fn request_base(node: &Node, connection: &Connection) -> Result<(), Comman
 }
 
 impl Node {
-    /// The cluster ID in the names of backups. Each timeline has its own, and so has each history that backups have found to be new.
-    /// It also changes when logs are closed, so that a chain has only one log of each number (R232).
+    /// The cluster ID in the names of backups. Each timeline has its own, and so has each history that
+    /// backups have found to be new. It also changes when logs are closed, so that a chain has only one log
+    /// of each number (R232).
     #[must_use]
     pub fn backup_chain(&self) -> String {
         let timeline = self.cluster.consensus().identity().backup_cluster();
@@ -222,12 +227,14 @@ async fn snapshot(replica: &Replica) -> Result<PinnedSnapshot, CommandError> {
 
 /// Backs up several shards, whose snapshots are taken at different instants.
 ///
-/// Everything that any snapshot contains was committed when the last one started. Each snapshot therefore comes with its log up to that
-/// instant, and with the entries that those depend on. `None` if a later snapshot has replaced one of them.
+/// Everything that any snapshot contains was committed when the last one started. Each snapshot therefore
+/// comes with its log up to that instant, and with the entries that those depend on. `None` if a later
+/// snapshot has replaced one of them.
 async fn backup_shards(shards: &[Replica]) -> Result<Option<Backup>, CommandError> {
     let begun = |shard: &Replica| shard.stats().snapshots + u64::from(shard.is_snapshotting());
     let indexes = || shards.iter().map(|shard| shard.with_keyspace(Keyspace::index)).collect::<Vec<_>>();
-    // A snapshot in progress is as good as a new one, and waiting for it would lengthen the log tails of the other shards.
+    // A snapshot in progress is as good as a new one, and waiting for it would lengthen the log tails of the
+    // other shards.
     let before: Vec<u64> = shards.iter().map(|shard| shard.stats().snapshots).collect();
     let (bounds, room) = (OnceCell::new(), Cell::new(TAIL_BYTES_MAX));
     let elsewhere: Vec<bool> = shards.iter().map(Replica::is_non_hosting).collect();

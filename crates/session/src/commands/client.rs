@@ -37,7 +37,8 @@ pub(super) fn list(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comman
     Ok(())
 }
 
-/// `CLIENT CAPA capability ...`. Unknown capabilities are ignored. `redirect` is only recorded, because every node accepts every command.
+/// `CLIENT CAPA capability ...`. Unknown capabilities are ignored. `redirect` is only recorded, because every
+/// node accepts every command.
 pub(super) fn capa(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     if args[2..].iter().any(|name| name.eq_ignore_ascii_case(b"redirect")) {
         cx.connection.peer.has_redirect_capability.set(true);
@@ -180,8 +181,8 @@ pub(super) fn pause(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comma
     Ok(())
 }
 
-/// `CLIENT UNBLOCK client-id [TIMEOUT | ERROR]`, for clients of this node. Unblocking goes through the log, so the blocked client may still
-/// be served first.
+/// `CLIENT UNBLOCK client-id [TIMEOUT | ERROR]`, for clients of this node. Unblocking goes through the log,
+/// so the blocked client may still be served first.
 pub(super) fn unblock(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let release = match args.get(3).map(|arg| arg.to_ascii_lowercase()).as_deref() {
         None | Some(b"timeout") => UnblockReason::Timeout,
@@ -201,7 +202,8 @@ pub(super) fn unblock(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Com
 
 /// Unblocks a client. Returns whether it was blocked.
 fn unblock_client(cx: &Cx<'_>, c: &Connection, release: UnblockReason) -> bool {
-    // CLIENT LIST shows a blocking command as soon as it is submitted to the log, so it must be possible to unblock it then.
+    // CLIENT LIST shows a blocking command as soon as it is submitted to the log, so it must be possible to
+    // unblock it then.
     if c.blocking.may_block.get() {
         return c.unblock(cx.node.replica_of(c), release);
     }

@@ -1,4 +1,5 @@
-//! The filters of CLIENT LIST and CLIENT KILL: those of Redis and of Valkey. A connection must match all of them.
+//! The filters of CLIENT LIST and CLIENT KILL: those of Redis and of Valkey. A connection must match all of
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

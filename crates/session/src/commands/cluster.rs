@@ -76,10 +76,19 @@ pub(super) fn info(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let up = cx.node.cluster.reachable_leader().is_some();
     let assigned = if up { usize::from(SLOTS) } else { 0 };
     let text = format!(
-        "cluster_enabled:1\r\ncluster_state:{}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{assigned}\r\n\
-         cluster_slots_pfail:0\r\ncluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\n\
-         cluster_current_epoch:{}\r\ncluster_my_epoch:{}\r\ncluster_stats_messages_sent:0\r\n\
-         cluster_stats_messages_received:0\r\ntotal_cluster_links_buffer_limit_exceeded:0\r\n",
+        "cluster_enabled:1\r\n\
+         cluster_state:{}\r\n\
+         cluster_slots_assigned:{SLOTS}\r\n\
+         cluster_slots_ok:{assigned}\r\n\
+         cluster_slots_pfail:0\r\n\
+         cluster_slots_fail:{}\r\n\
+         cluster_known_nodes:{}\r\n\
+         cluster_size:{}\r\n\
+         cluster_current_epoch:{}\r\n\
+         cluster_my_epoch:{}\r\n\
+         cluster_stats_messages_sent:0\r\n\
+         cluster_stats_messages_received:0\r\n\
+         total_cluster_links_buffer_limit_exceeded:0\r\n",
         if up { "ok" } else { "fail" },
         usize::from(SLOTS) - assigned,
         view.members.len(),
@@ -122,7 +131,8 @@ fn describe(cx: &Cx<'_>, listing: &Listing, id: NodeId, m: &Member) -> String {
         (false, true) => "master",
         (false, false) => "slave",
     };
-    // This is only this node's opinion, like `PFAIL` in Redis. Tools skip a node only after `FAIL`, which is safe once it has no slots.
+    // This is only this node's opinion, like `PFAIL` in Redis. Tools skip a node only after `FAIL`, which is
+    // safe once it has no slots.
     let (fails, link) = match liveness.is_down(id) {
         true if cx.is_cluster_mode() && !leads => (",fail", "disconnected"),
         true => (",fail?", "disconnected"),

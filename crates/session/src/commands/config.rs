@@ -63,8 +63,8 @@ async fn check_layout(node: &Node, args: &[Vec<u8>]) -> Result<(), CommandError>
     room::check_parameters(&node.gateway, after, &changes, &room::sample_bytes(&node.gateway).await)
 }
 
-/// CONFIG SET within a transaction. A step runs either on all replicas or on this node alone, so it cannot change both cluster-wide and
-/// node parameters.
+/// CONFIG SET within a transaction. A step runs either on all replicas or on this node alone, so it cannot
+/// change both cluster-wide and node parameters.
 pub(crate) fn set_within_transaction(
     command: &'static Command,
     node: Rc<Node>,
@@ -72,8 +72,8 @@ pub(crate) fn set_within_transaction(
     transaction: &mut Transaction,
     args: &[&[u8]],
 ) {
-    const BOTH: &str = "ERR CONFIG SET failed - within a transaction, parameters of the node and those of the cluster \
-                        need a CONFIG SET each";
+    const BOTH: &str = "ERR CONFIG SET failed - within a transaction, parameters of the node and those of \
+         the cluster need a CONFIG SET each";
     let refuse = |transaction: &mut Transaction, text: String| {
         let error = CommandError::new(text);
         transaction.local(Box::new(move |reply| reply.error(&error)));
@@ -119,8 +119,8 @@ pub(super) fn resetstat(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
 /// CONFIG REWRITE: writes the current configuration to the file that the node was started with.
 pub(super) async fn rewrite(node: Rc<Node>, connection: Rc<Connection>) {
     const NO_FILE: CommandError = CommandError::fixed(
-        "ERR The server is running without a config file: parameters of the cluster are kept in the log, those of the \
-         node belong into its --config file",
+        "ERR The server is running without a config file: parameters of the cluster are kept in the log, \
+         those of the node belong into its --config file",
     );
     let result = match &node.process.config_file {
         Some(file) => (file.rewrite)(node.config.clone(), node.access.users())

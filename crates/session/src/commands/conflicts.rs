@@ -17,7 +17,8 @@ const CONFLICTS: (u64, u64) = (100, 10_000);
 /// A reply takes no further segment of the archive beyond this size.
 const REPLY_BYTES: usize = 16 << 20;
 
-/// `CONFLICTS [FROM id] [MATCH pattern] [COUNT count]`. A user sees the conflicts of the keys that it may GET.
+/// `CONFLICTS [FROM id] [MATCH pattern] [COUNT count]`. A user sees the conflicts of the keys that it may
+/// GET.
 pub(super) async fn conflicts(
     node: &Node,
     connection: &Rc<Connection>,

@@ -35,8 +35,9 @@ pub(super) fn pause_cron(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> 
 
 /// `DEBUG RELOAD [MERGE] [NOFLUSH] [NOSAVE]` and `DEBUG LOADAOF`.
 ///
-/// Writes a snapshot as SAVE does, then checks that the state survives a round trip through an in-memory snapshot. The live state is not
-/// replaced, because only the log may change it. With NOFLUSH, existing data causes an error unless MERGE is given.
+/// Writes a snapshot as SAVE does, then checks that the state survives a round trip through an in-memory
+/// snapshot. The live state is not replaced, because only the log may change it. With NOFLUSH, existing data
+/// causes an error unless MERGE is given.
 pub(super) async fn reload(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let result = reload_as(&node, &args[2..]).await;
     connection.reply(&mut |reply| match &result {

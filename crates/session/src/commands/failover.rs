@@ -1,4 +1,5 @@
-//! FAILOVER, CLUSTER FAILOVER and REPLICAOF. The first two are Redis's names for a leadership transfer, like QUORATE FAILOVER.
+//! FAILOVER, CLUSTER FAILOVER and REPLICAOF. The first two are Redis's names for a leadership transfer, like
+//! QUORATE FAILOVER.
 
 use std::rc::Rc;
 
@@ -11,8 +12,9 @@ use crate::connection::describe::text;
 use crate::node::{Node, maintenance};
 
 const IMPORT: CommandError = CommandError::fixed(
-    "ERR a node follows the log of its cluster, not another server: import that server's data instead (MIGRATE, sent to \
-     it, moves keys here), or start a further node of this cluster with --join. Only NO ONE is accepted",
+    "ERR a node follows the log of its cluster, not another server: import that server's data instead \
+     (MIGRATE, sent to it, moves keys here), or start a further node of this cluster with --join. Only NO \
+     ONE is accepted",
 );
 
 /// REPLICAOF accepts only `NO ONE`, which does nothing.
@@ -75,8 +77,8 @@ fn parse(args: &[Vec<u8>]) -> Result<Request, CommandError> {
     Ok(Request::To(to))
 }
 
-/// Transfers leadership and replies when that is done. TIMEOUT and FORCE are ignored: every transfer has the same timeout, and none loses
-/// writes.
+/// Transfers leadership and replies when that is done. TIMEOUT and FORCE are ignored: every transfer has the
+/// same timeout, and none loses writes.
 pub(super) async fn failover(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     const NONE: CommandError = CommandError::fixed("ERR No failover in progress.");
     const NOT_A_REPLICA: CommandError =
@@ -100,7 +102,8 @@ pub(super) async fn failover(node: Rc<Node>, connection: Rc<Connection>, args: V
     }
 }
 
-/// `CLUSTER FAILOVER [FORCE | TAKEOVER]`: transfers leadership to this node. It needs a majority with either option.
+/// `CLUSTER FAILOVER [FORCE | TAKEOVER]`: transfers leadership to this node. It needs a majority with either
+/// option.
 pub(super) async fn cluster_failover(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     const LEADS: CommandError = CommandError::fixed("ERR You should send CLUSTER FAILOVER to a replica");
     let is_option =

@@ -16,7 +16,8 @@ fn hot_keys<'a>(cx: &Cx<'a>) -> &'a HotKeys {
     &cx.node.stats.hot_keys
 }
 
-/// `HOTKEYS START METRICS count [CPU] [NET] [COUNT k] [DURATION seconds] [SAMPLE ratio] [SLOTS count slot ...]`
+/// `HOTKEYS START METRICS count [CPU] [NET] [COUNT k] [DURATION seconds] [SAMPLE ratio] [SLOTS count slot
+/// ...]`
 pub(super) fn start(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     if hot_keys(cx).is_active() {
         return Err(CommandError::fixed("ERR hotkey tracking session already in progress"));
@@ -67,7 +68,8 @@ fn parse_options(words: &[&[u8]]) -> Result<Options, CommandError> {
     if words.is_empty() { Ok(options) } else { Err(CommandError::SYNTAX) }
 }
 
-/// Parses `METRICS count [CPU] [NET]`, and returns the remaining arguments too. As in Redis, an unknown metric is ignored.
+/// Parses `METRICS count [CPU] [NET]`, and returns the remaining arguments too. As in Redis, an unknown
+/// metric is ignored.
 fn parse_metrics<'a, 'b>(words: &'a [&'b [u8]]) -> Result<(Options, &'a [&'b [u8]]), CommandError> {
     const MISSING: CommandError = CommandError::fixed("ERR METRICS parameter is required");
     const MISMATCH: CommandError =

@@ -429,7 +429,8 @@ fn cpu(cx: &Cx<'_>, out: &mut String) {
     );
 }
 
-/// `cluster_enabled:0` keeps client libraries from switching to cluster mode automatically. CLUSTER works regardless.
+/// `cluster_enabled:0` keeps client libraries from switching to cluster mode automatically. CLUSTER works
+/// regardless.
 fn cluster(cx: &Cx<'_>, out: &mut String) {
     lines!(out, "cluster_enabled": u8::from(cx.is_cluster_mode()));
 }

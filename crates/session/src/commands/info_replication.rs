@@ -59,7 +59,8 @@ fn replicas(cx: &Cx<'_>) -> Vec<ListedReplica> {
     }))
 }
 
-/// The offset of this node, in the unit of the [`replicas`]: bytes for Redis replicas, and otherwise the last index of the log.
+/// The offset of this node, in the unit of the [`replicas`]: bytes for Redis replicas, and otherwise the last
+/// index of the log.
 fn master_offset(cx: &Cx<'_>, last_index: u64) -> u64 {
     cx.node.redis_replicas.offset().filter(|_| cx.node.looks_standalone(cx.connection)).unwrap_or(last_index)
 }

@@ -46,7 +46,8 @@ pub(super) fn reset(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comma
     Ok(())
 }
 
-/// `LATENCY HISTOGRAM [command ...]`. A container command selects its subcommands, and unknown names are ignored.
+/// `LATENCY HISTOGRAM [command ...]`. A container command selects its subcommands, and unknown names are
+/// ignored.
 pub(super) fn histogram(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let wanted: Vec<String> = args[2..].iter().map(|name| text(name).to_ascii_lowercase()).collect();
     let commands = cx.node.stats.commands();

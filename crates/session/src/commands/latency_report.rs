@@ -18,22 +18,25 @@ const ROWS: u64 = 4;
 const ADVICE: &[(&str, &str)] = &[
     (
         "apply",
-        "Entries of the log take long to apply: SLOWLOG GET on the nodes where clients write names the commands.",
+        "Entries of the log take long to apply: SLOWLOG GET on the nodes where clients write names the \
+         commands.",
     ),
     (
         "command",
-        "Commands take long: see SLOWLOG GET. Those that go through many keys or elements (KEYS, SORT, ranges of large \
-         collections, scripts) can often be replaced by the SCAN commands, or given less to do.",
+        "Commands take long: see SLOWLOG GET. Those that go through many keys or elements (KEYS, SORT, \
+         ranges of large collections, scripts) can often be replaced by the SCAN commands, or given less to \
+         do.",
     ),
     ("expire-cycle", "Many keys expire at the same moment: give them deadlines that differ a little."),
     (
         "fsync",
-        "The disk of the log hung: it is too slow, shared with others, or failing. No write is acknowledged meanwhile, unless \
-         the other nodes are a majority.",
+        "The disk of the log hung: it is too slow, shared with others, or failing. No write is acknowledged \
+         meanwhile, unless the other nodes are a majority.",
     ),
     (
         "fast-command",
-        "Commands of constant time took long: the host gave the node no CPU time, or memory is being swapped.",
+        "Commands of constant time took long: the host gave the node no CPU time, or memory is being \
+         swapped.",
     ),
 ];
 
@@ -43,8 +46,8 @@ pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let threshold = cx.node.config.latency_monitor_threshold();
     if latency.iter().len() == 0 {
         out.push_str(if threshold.is_zero() {
-            "Nothing is noted: latency-monitor-threshold is 0. Set it to the milliseconds from which on a delay matters to \
-             you: CONFIG SET latency-monitor-threshold 100\n"
+            "Nothing is noted: latency-monitor-threshold is 0. Set it to the milliseconds from which on a \
+             delay matters to you: CONFIG SET latency-monitor-threshold 100\n"
         } else {
             "Nothing was noted: no delay has reached latency-monitor-threshold.\n"
         });
@@ -55,8 +58,8 @@ pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
         // Writing to a String cannot fail.
         let _ = writeln!(
             out,
-            "{name}: {} delays, {mean} ms on average (they deviate by {deviation} ms), the longest {} ms, the latest {} ms, \
-             {} seconds ago.",
+            "{name}: {} delays, {mean} ms on average (they deviate by {deviation} ms), the longest {} ms, \
+             the latest {} ms, {} seconds ago.",
             event.samples().len(),
             event.longest_ms,
             latest.ms,

@@ -1,4 +1,5 @@
-//! `QUORATE LINK`: the requests of a node in another active-active region, or of a node in this one that lacks changesets.
+//! `QUORATE LINK`: the requests of a node in another active-active region, or of a node in this one that
+//! lacks changesets.
 //!
 //! | request | reply |
 //! |---|---|
@@ -17,8 +18,8 @@
 //! | `ADD name cluster databases address ...` | the ID of a new region, once its copy is ready |
 //! | `COPY` | the next bytes of that copy, or none at its end; the time that the caller's clock must pass first |
 //!
-//! Release b60eeed replies to `MEMBER`, `FOR`, `CURRENT`, `USAGE` and `DESCRIBE` with a syntax error. Releases before 0.3.0 do so to
-//! `DIGEST` and `HAS`.
+//! Release b60eeed replies to `MEMBER`, `FOR`, `CURRENT`, `USAGE` and `DESCRIBE` with a syntax error.
+//! Releases before 0.3.0 do so to `DIGEST` and `HAS`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -279,7 +280,8 @@ async fn pull(node: &Node, connection: &Connection, [group, caller, region, from
     Ok(())
 }
 
-/// Makes sure that no power failure can take the applied entries from this region. Another region must not learn of any others (R153).
+/// Makes sure that no power failure can take the applied entries from this region. Another region must not
+/// learn of any others (R153).
 async fn is_durable(node: &Node) -> bool {
     if node.config.appendfsync() == Appendfsync::Always {
         return true;

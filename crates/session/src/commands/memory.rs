@@ -118,22 +118,23 @@ pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
         found.push("The node is nearly empty: there is nothing to report yet.".to_owned());
     } else if usage.peak > usage.used / 2 * 3 {
         found.push(format!(
-            "It has held {} bytes, and holds {} now: the allocator gives memory back to the system bit by bit.",
+            "It has held {} bytes, and holds {} now: the allocator gives memory back to the system bit by \
+             bit.",
             usage.peak, usage.used
         ));
     }
     if limit > 0 && usage.used > limit / 10 * 9 {
         found.push(format!(
-            "It holds {} of the {limit} bytes of maxmemory: beyond that, keys are evicted or commands refused, as \
-             maxmemory-policy says.",
+            "It holds {} of the {limit} bytes of maxmemory: beyond that, keys are evicted or commands \
+             refused, as maxmemory-policy says.",
             usage.used
         ));
     }
     found.extend(cx.node.full_reader_warning().map(|warning| format!("Status warns that {warning}.")));
     if queues.used() > queues.limit() / 2 {
         found.push(format!(
-            "Its queues hold {} of {} bytes: clients that read slowly, or more writes than the disks take. INFO memory \
-             says which queue it is.",
+            "Its queues hold {} of {} bytes: clients that read slowly, or more writes than the disks take. \
+             INFO memory says which queue it is.",
             queues.used(),
             queues.limit()
         ));
@@ -150,7 +151,10 @@ pub(super) fn malloc_stats(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult 
     let usage = Usage::of(cx);
     let pending = cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::garbage_len) as u64);
     let text = format!(
-        "allocator: {}\nbytes held by the process: {}\nthe most seen: {}\nkeys and values that are being freed: {pending}\n",
+        "allocator: {}\n\
+         bytes held by the process: {}\n\
+         the most seen: {}\n\
+         keys and values that are being freed: {pending}\n",
         cx.node.process.allocator, usage.used, usage.peak
     );
     reply.verbatim(*b"txt", text.as_bytes());

@@ -1,10 +1,12 @@
 //! MIGRATE: sends keys to another server and deletes them here.
 //!
-//! A key is read together with the state's version and sent with RESTORE. After the target replies OK, a transaction that watches the key
-//! from that version deletes it (R16). Despite any failure or concurrent write, the key exists here, there or in both places, and only a
-//! value that the target has received is deleted. The deletion is the only thing written to the log.
+//! A key is read together with the state's version and sent with RESTORE. After the target replies OK, a
+//! transaction that watches the key from that version deletes it (R16). Despite any failure or concurrent
+//! write, the key exists here, there or in both places, and only a value that the target has received is
+//! deleted. The deletion is the only thing written to the log.
 //!
-//! `request` parses the arguments, `round` reads a batch of keys, and `target` is the connection to the other server.
+//! `request` parses the arguments, `round` reads a batch of keys, and `target` is the connection to the other
+//! server.
 
 mod request;
 mod round;
@@ -116,7 +118,8 @@ struct Migration<'a> {
     target: Target,
     /// Still to be sent.
     keys: VecDeque<Key>,
-    /// Keys whose payload was newer than version 11, and too new for the target. They are tried last, in the oldest format that holds them.
+    /// Keys whose payload was newer than version 11, and too new for the target. They are tried last, in the
+    /// oldest format that holds them.
     refused: VecDeque<Key>,
     /// The RDB version that the target is assumed to support.
     rdb_version: u16,
@@ -174,8 +177,8 @@ impl Migration<'_> {
 
     /// Removes the keys that cannot be migrated from a round: locks, and queues below cluster version 7.
     ///
-    /// Below cluster version 7, `\0extract` returns both as short strings. Its reply can be part of the digest, so it cannot change there.
-    /// Instead the node asks for the type of each short string.
+    /// Below cluster version 7, `\0extract` returns both as short strings. Its reply can be part of the
+    /// digest, so it cannot change there. Instead the node asks for the type of each short string.
     async fn keep_unmovable(&mut self, round: &mut Round, hides_types: bool) -> Done {
         /// The type, the length, the 20 digits of a token, and the footer.
         const DISGUISED_BYTES_MAX: usize = 32;
@@ -282,8 +285,8 @@ impl Migration<'_> {
             return self.keys.push_back(key);
         }
         let text = format!(
-            "ERR {} changed while it was sent, so it was not deleted here: the target has what it was before. Send it \
-             again, with REPLACE",
+            "ERR {} changed while it was sent, so it was not deleted here: the target has what it was \
+             before. Send it again, with REPLACE",
             key.quoted()
         );
         self.record_error(text);

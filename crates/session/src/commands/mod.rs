@@ -128,7 +128,8 @@ impl Cx<'_> {
         if self.is_cluster_mode() { "cluster" } else { "standalone" }
     }
 
-    /// The master and the replicas that INFO and ROLE report: all nodes, or in cluster mode this node's group.
+    /// The master and the replicas that INFO and ROLE report: all nodes, or in cluster mode this node's
+    /// group.
     fn replication_view(&self) -> RaftView {
         let group =
             self.is_cluster_mode().then(|| self.node.topology(self.connection.peer.is_tls.get()).own_group());
@@ -188,7 +189,8 @@ async fn run_on_executor(task: Task) {
     replica.with_keyspace_on_executor(execute).await;
 }
 
-/// Wraps an asynchronous command so that its duration is recorded. The waiting time of WAIT and WAITAOF does not count.
+/// Wraps an asynchronous command so that its duration is recorded. The waiting time of WAIT and WAITAOF does
+/// not count.
 pub(crate) fn with_stats(
     work: Pin<Box<dyn Future<Output = ()>>>,
     command: &'static Command,
@@ -220,7 +222,8 @@ pub(crate) fn with_stats(
     })
 }
 
-/// Turns a session command into a step of a transaction. The step runs in its position, on the gateway node only.
+/// Turns a session command into a step of a transaction. The step runs in its position, on the gateway node
+/// only.
 pub(crate) fn within_transaction(
     command: &'static Command,
     node: Rc<Node>,
@@ -245,14 +248,15 @@ pub(crate) fn within_transaction(
             reply,
         );
         if command.control == Control::Tracking {
-            // The client got no invalidations for this entry's earlier changes, nor for the keys that the transaction has read.
+            // The client got no invalidations for this entry's earlier changes, nor for the keys that the
+            // transaction has read.
             node.tracking.invalidate_all(&connection);
         }
     })
 }
 
-/// Rechecks the ACL permissions for a local step at EXEC, and writes the error if they are denied. Every replica checks the replicated
-/// steps.
+/// Rechecks the ACL permissions for a local step at EXEC, and writes the error if they are denied. Every
+/// replica checks the replicated steps.
 fn refused_at_exec(
     command: &'static Command,
     node: &Node,

@@ -1,4 +1,5 @@
-//! The keys that a node answers for on a connection with redirects: those of its [group](crate::node::topology).
+//! The keys that a node answers for on a connection with redirects: those of its
+//! [group](crate::node::topology).
 
 use quorate_keyspace::command::KeyScan;
 use quorate_keyspace::{DatabaseStats, Keyspace, SLOTS, ShardFilter};
@@ -36,7 +37,8 @@ impl OwnKeys {
         self.share_logs && matches!(scan, Some(KeyScan::Count | KeyScan::Random))
     }
 
-    /// Removes the other keys from the reply of a log. `local` is its state and the database, unless it has sent a list of keys.
+    /// Removes the other keys from the reply of a log. `local` is its state and the database, unless it has
+    /// sent a list of keys.
     pub(super) fn filter(
         &self,
         scan: Option<KeyScan>,
@@ -71,7 +73,8 @@ impl OwnKeys {
         };
     }
 
-    /// The share of these keys in the figures of a log. In a shared log, the number of keys with a TTL is an estimate.
+    /// The share of these keys in the figures of a log. In a shared log, the number of keys with a TTL is an
+    /// estimate.
     pub(super) fn stats(&self, node: &Node, log: usize, db: usize) -> DatabaseStats {
         let replica = &node.shards.opened()[log];
         let all = replica.stats_of(db);

@@ -25,14 +25,15 @@ fn check_serving(node: &Node) -> CommandResult {
     }
 }
 
-/// `QUORATE VIA LOCAL|REMOTE` declares that the real client is on the proxy's host, or on another one. The connection loses the privileges
-/// of the proxy's address and certificate.
+/// `QUORATE VIA LOCAL|REMOTE` declares that the real client is on the proxy's host, or on another one. The
+/// connection loses the privileges of the proxy's address and certificate.
 ///
-/// The reply has the cluster ID, the node ID, its start number, whether the client is authenticated, whether the node requires client
-/// certificates, and its timeline.
+/// The reply has the cluster ID, the node ID, its start number, whether the client is authenticated, whether
+/// the node requires client certificates, and its timeline.
 pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let (node, c) = (&cx.node, &cx.connection);
-    // Later in a connection, the client would keep its subscriptions under a user that it has not authenticated as.
+    // Later in a connection, the client would keep its subscriptions under a user that it has not
+    // authenticated as.
     if c.traffic.commands.get() > 0 {
         return Err(CommandError::fixed("ERR QUORATE VIA is the first command of a connection"));
     }
@@ -59,8 +60,8 @@ pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Command
     Ok(())
 }
 
-/// `QUORATE POSITION [position | NOW]` returns the applied index of each shard. It first waits until this node has reached the given
-/// position, or with NOW until it has applied everything that is committed.
+/// `QUORATE POSITION [position | NOW]` returns the applied index of each shard. It first waits until this
+/// node has reached the given position, or with NOW until it has applied everything that is committed.
 pub(super) async fn position(Task { node, connection, args, .. }: Task) {
     let outcome = reach(&node, &connection, &args[2..]).await;
     connection.reply(&mut |reply| match &outcome {

@@ -1,4 +1,5 @@
-//! The SUBSCRIBE family, PUBLISH and PUBSUB. Subscriptions are local to this node, but counts are cluster-wide (R18).
+//! The SUBSCRIBE family, PUBLISH and PUBSUB. Subscriptions are local to this node, but counts are
+//! cluster-wide (R18).
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -16,7 +17,8 @@ use crate::connection::output::OUTPUT_SOFT_BYTES;
 use crate::node::Node;
 use crate::pubsub::channels::{Channels, STEP, STEP_BYTES, SubscriptionKind};
 
-/// The kind of subscription of a command that replies with pushes, and whether it subscribes (true) or unsubscribes.
+/// The kind of subscription of a command that replies with pushes, and whether it subscribes (true) or
+/// unsubscribes.
 pub(crate) fn classify(control: Control) -> (SubscriptionKind, bool) {
     match control {
         Control::Subscribe(kind) => (kind, true),
@@ -71,7 +73,8 @@ fn bytes_of_new(cx: &Cx<'_>, kind: SubscriptionKind, names: &[&[u8]]) -> Result<
     Ok(names.iter().filter(|name| !own.has(kind, name)).map(|name| Channels::bytes_of(name)).sum())
 }
 
-/// Subscribes a connection to names, using `reserved` bytes of quota. Returns the part that is still reserved.
+/// Subscribes a connection to names, using `reserved` bytes of quota. Returns the part that is still
+/// reserved.
 fn subscribe_names(
     cx: &Cx<'_>,
     kind: SubscriptionKind,
@@ -216,7 +219,8 @@ async fn pause(connection: &Connection) {
     poll_fn(|_| if is_read() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
-/// PUBLISH bypasses the log, but is delivered after the connection's earlier writes. Replies with the number of receivers.
+/// PUBLISH bypasses the log, but is delivered after the connection's earlier writes. Replies with the number
+/// of receivers.
 pub(super) fn publish(cx: &Cx<'_>, sharded: bool, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     reply.count(publish_after(cx.node, cx.node.written_by(cx.connection), 0, sharded, args));
     Ok(())

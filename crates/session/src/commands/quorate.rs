@@ -14,7 +14,8 @@ use crate::dispatch::LOADING;
 use crate::node::{Node, maintenance};
 use crate::stats::availability::Downtime;
 
-/// `QUORATE STATUS [NODES]`. NODES gives the reply of CLUSTER NODES, which `announce-mode standalone` refuses.
+/// `QUORATE STATUS [NODES]`. NODES gives the reply of CLUSTER NODES, which `announce-mode standalone`
+/// refuses.
 pub(super) fn status(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     if args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"nodes")) {
         return if cx.node.is_ready() { super::cluster::nodes(cx, reply) } else { Err(LOADING) };
@@ -154,8 +155,8 @@ pub(super) fn redirect(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Co
 
 const DIGEST_USAGE: CommandError = CommandError::fixed("ERR usage: QUORATE DIGEST [FULL | SHARD number]");
 
-/// `QUORATE DIGEST FULL`: the digest of all data at one log index. Other clients are served while it is computed, and later entries do not
-/// affect it.
+/// `QUORATE DIGEST FULL`: the digest of all data at one log index. Other clients are served while it is
+/// computed, and later entries do not affect it.
 pub(super) async fn full_digest(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let digest = match args.get(2) {
         Some(word) if args.len() == 3 && word.eq_ignore_ascii_case(b"full") => {
@@ -177,8 +178,8 @@ pub(super) async fn full_digest(node: Rc<Node>, connection: Rc<Connection>, args
     });
 }
 
-/// The running digest and its log index. Equal indexes must have equal digests (R10). With several shards the index is a sum, so digests
-/// are comparable only while there are no writes.
+/// The running digest and its log index. Equal indexes must have equal digests (R10). With several shards the
+/// index is a sum, so digests are comparable only while there are no writes.
 pub(super) fn digest(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let log = match args[2..] {
         [form, _, _, key] if form.eq_ignore_ascii_case(b"key") => cx.node.shards.with_key(key),

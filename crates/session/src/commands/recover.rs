@@ -1,5 +1,5 @@
-//! QUORATE RECOVER: lists the logs that have lost their majority, and continues them from their surviving copies. QUORATE LOAD:
-//! stores the keys of a restore.
+//! QUORATE RECOVER: lists the logs that have lost their majority, and continues them from their surviving
+//! copies. QUORATE LOAD: stores the keys of a restore.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -97,8 +97,8 @@ fn describe(log: &LostLog, slot_map: &SlotMap, reply: &mut Reply<'_>) {
     reply.bulk(if log.has_data() { String::new() } else { slot_map.slots_text(log.log) }.as_bytes());
 }
 
-/// Every step can be repeated, so running the command again completes an interrupted recovery. Sets `slot_map` to the map
-/// by which slots were given up.
+/// Every step can be repeated, so running the command again completes an interrupted recovery. Sets
+/// `slot_map` to the map by which slots were given up.
 async fn accept_loss(
     node: &Rc<Node>,
     lost: &[NodeId],
@@ -112,7 +112,8 @@ async fn accept_loss(
     let mut logs = force().await?;
     retry(async || quorate_txn::read_barrier(gateway, [0]).await).await?;
     retry(async || write_barrier(node).await).await?;
-    // The entries that log 0 has committed just now may announce new logs, whose founders include the lost nodes.
+    // The entries that log 0 has committed just now may announce new logs, whose founders include the lost
+    // nodes.
     let founded =
         |k: &Keyspace| k.metadata().keys().filter(|name| name.starts_with(INITIAL_VOTERS_PREFIX)).count();
     let announced = 1 + node.replica.with_keyspace(founded);
@@ -156,7 +157,8 @@ async fn accept_loss(
         }
     }
 
-    // While this node is distrusted, a restart or a new log would need another recovery. An absent host of a log can prolong that.
+    // While this node is distrusted, a restart or a new log would need another recovery. An absent host of a
+    // log can prolong that.
     let began = Instant::now();
     while node.cluster.consensus().identity().is_distrusted() {
         if began.elapsed() > TRUST_TIMEOUT {
@@ -178,7 +180,8 @@ async fn write_barrier(node: &Node) -> Result<(), CommandError> {
     }
 
     let reply = node.replica.write_internal(&[b"PING"]).await;
-    // After these failures an earlier write may still commit. A lock is no reason to wait, because only a later step resolves it.
+    // After these failures an earlier write may still commit. A lock is no reason to wait, because only a
+    // later step resolves it.
     let mut errors =
         [Failure::NoQuorum, Failure::Unknown, Failure::Overloaded].map(Failure::error).into_iter();
     errors.find(|error| reply == format!("-{}\r\n", error.text()).as_bytes()).map_or(Ok(()), Err)

@@ -1,4 +1,5 @@
-//! `QUORATE REGION`, and its forms for a standby region. `active_regions` has those for active-active regions.
+//! `QUORATE REGION`, and its forms for a standby region. `active_regions` has those for active-active
+//! regions.
 
 use quorate_cluster::RegionStatus;
 use quorate_keyspace::command::resolve;
@@ -13,8 +14,9 @@ use crate::dispatch::LOADING;
 use crate::node::{Node, maintenance};
 
 const USAGE: CommandError = CommandError::fixed(
-    "ERR usage: QUORATE REGION [SWITCH region | TAKEOVER region [FORCE] | REMOVE region | WAIT numregions timeout | STATUS | \
-     JOIN address [FORCE] | LEAVE | WRITERS [prefix region ... [FORCE]] | CONFLICTS [FROM id] [MATCH pattern] [COUNT count]]",
+    "ERR usage: QUORATE REGION [SWITCH region | TAKEOVER region [FORCE] | REMOVE region | WAIT numregions \
+     timeout | STATUS | JOIN address [FORCE] | LEAVE | WRITERS [prefix region ... [FORCE]] | CONFLICTS [FROM \
+     id] [MATCH pattern] [COUNT count]]",
 );
 
 pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
@@ -67,7 +69,8 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
     });
 }
 
-/// Whether a form changes the region table, and must therefore run in the primary region. A takeover from the primary runs where it is sent.
+/// Whether a form changes the region table, and must therefore run in the primary region. A takeover from the
+/// primary runs where it is sent.
 pub(crate) fn runs_in_primary(placement: &Placement, args: &[&[u8]]) -> bool {
     let [_, _, action, rest @ ..] = args else { return false };
     match &action.to_ascii_lowercase()[..] {
@@ -77,7 +80,8 @@ pub(crate) fn runs_in_primary(placement: &Placement, args: &[&[u8]]) -> bool {
     }
 }
 
-/// Applications may use WAIT, so changing a region also takes the permission for QUORATE FAILOVER. `names` are the words after the action.
+/// Applications may use WAIT, so changing a region also takes the permission for QUORATE FAILOVER. `names`
+/// are the words after the action.
 async fn change(
     node: &Node,
     c: &Connection,
@@ -152,7 +156,8 @@ fn list(regions: &[RegionStatus], reply: &mut Reply<'_>) {
     }
 }
 
-/// `STATUS` of a cluster with a standby region: the fields of an active-active region, and then those of [`list`].
+/// `STATUS` of a cluster with a standby region: the fields of an active-active region, and then those of
+/// [`list`].
 fn standby_status(node: &Node, reply: &mut Reply<'_>) {
     let (regions, own) = (
         if node.cluster.has_two_regions() { node.cluster.regions() } else { Vec::new() },

@@ -1,7 +1,7 @@
 //! FUNCTION LOAD, RESTORE and DELETE of cluster clients.
 //!
-//! A cluster client sends them to every primary, and all nodes share one set of libraries. The command therefore succeeds if the libraries
-//! are already as it would leave them.
+//! A cluster client sends them to every primary, and all nodes share one set of libraries. The command
+//! therefore succeeds if the libraries are already as it would leave them.
 
 use std::rc::Rc;
 

@@ -1,6 +1,7 @@
 //! SAVE, BGSAVE, BGREWRITEAOF and LASTSAVE.
 //!
-//! Acknowledged writes are already in the log, and snapshots are taken automatically. These commands force a snapshot on this node.
+//! Acknowledged writes are already in the log, and snapshots are taken automatically. These commands force a
+//! snapshot on this node.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::node::Node;
 
 /// How often to check whether a snapshot has finished.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The interval for repeating a request. The Raft side ignores one that arrives before it has learned that the last snapshot finished.
+/// The interval for repeating a request. The Raft side ignores one that arrives before it has learned that
+/// the last snapshot finished.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// If no snapshot has started after this long, the disk is assumed to have failed.
 const START_TIMEOUT: Duration = Duration::from_secs(10);

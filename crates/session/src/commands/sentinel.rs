@@ -1,6 +1,7 @@
 //! SENTINEL: lets Redis Sentinel clients find the leader.
 //!
-//! Every node acts as a Sentinel that monitors one master, this cluster, and notifies its own clients of leader changes.
+//! Every node acts as a Sentinel that monitors one master, this cluster, and notifies its own clients of
+//! leader changes.
 
 use std::cell::{OnceCell, RefCell};
 use std::rc::{Rc, Weak};
@@ -22,9 +23,10 @@ use crate::node::tls_address::tls_address_of;
 use crate::pubsub::channels::Channels;
 
 const NO_SUCH_MASTER: CommandError = CommandError::fixed("ERR No such master with that name");
-const ABSENT: &str = "nothing else watches the nodes. SENTINEL FAILOVER hands leadership over, QUORATE NODE changes the members";
-/// How long a query waits for a leader. An election normally finishes sooner, and clients assume that a Sentinel that reports no master
-/// does not monitor it.
+const ABSENT: &str = "nothing else watches the nodes. SENTINEL FAILOVER hands leadership over, QUORATE NODE \
+     changes the members";
+/// How long a query waits for a leader. An election normally finishes sooner, and clients assume that a
+/// Sentinel that reports no master does not monitor it.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check for a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -52,7 +54,8 @@ const SUBCOMMANDS: [(&str, usize, &str, &str); 11] = [
 const UNSUPPORTED: [&str; 9] =
     ["CONFIG", "DEBUG", "FLUSHCONFIG", "INFO-CACHE", "MONITOR", "PENDING-SCRIPTS", "REMOVE", "RESET", "SET"];
 
-/// Whether a command must run asynchronously: it transfers leadership, or asks for the leader during an election.
+/// Whether a command must run asynchronously: it transfers leadership, or asks for the leader during an
+/// election.
 pub(super) fn is_async(node: &Node, args: &[&[u8]]) -> bool {
     let is = |word: &&str| args[1].eq_ignore_ascii_case(word.as_bytes());
     let asks = ["get-master-addr-by-name", "master", "masters", "replicas", "slaves"];
@@ -154,8 +157,8 @@ fn help(reply: &mut Reply<'_>) {
     }
 }
 
-/// Returns the callback that publishes a leader change to this node's clients, as a Sentinel would. It sends both `+switch-master` and
-/// `+slave`, because libraries differ in which they wait for.
+/// Returns the callback that publishes a leader change to this node's clients, as a Sentinel would. It sends
+/// both `+switch-master` and `+slave`, because libraries differ in which they wait for.
 pub(crate) fn announcer(
     config: Config,
     cluster: Cluster,
@@ -169,7 +172,8 @@ pub(crate) fn announcer(
             return;
         }
         let members = view.members;
-        // A node that has just joined may not know the address yet, and the old leader may no longer be a member.
+        // A node that has just joined may not know the address yet, and the old leader may no longer be a
+        // member.
         let addr_of = |id: NodeId| members.get(&id).map(|member| member.addr.clone());
         let addr = addr_of(leader).unwrap_or_default();
         let (old, old_addr) = last.replace((leader, addr.clone()));
@@ -313,7 +317,8 @@ impl SentinelView<'_> {
     fn check_quorum(&self, reply: &mut Reply<'_>) -> CommandResult {
         if self.node.cluster.reachable_leader().is_none() {
             return Err(CommandError::fixed(
-                "NOQUORUM no majority of the voters answers this node. QUORATE STATUS says which nodes are missing",
+                "NOQUORUM no majority of the voters answers this node. QUORATE STATUS says which nodes are \
+                 missing",
             ));
         }
         let usable = self.view.members.keys().filter(|id| !self.liveness.is_down(**id)).count();

@@ -1,4 +1,5 @@
-//! QUORATE SLOTS, REBALANCE, HOTSLOTS and HOTKEYS: the slot map, the rebalancing plan, and the hottest slots and keys.
+//! QUORATE SLOTS, REBALANCE, HOTSLOTS and HOTKEYS: the slot map, the rebalancing plan, and the hottest slots
+//! and keys.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,7 +24,8 @@ const SLOTS_USAGE: CommandError = CommandError::fixed(
     "ERR usage: QUORATE SLOTS [OF key | MOVE first[-last] TO shard | MOVE prefix:from..to TO shard|HASH]",
 );
 const LOGS_ARE_CHANGING: CommandError = CommandError::fixed(
-    "ERR the logs are being merged or split: to go back, set shard-logs or shard-placement to its earlier value",
+    "ERR the logs are being merged or split: to go back, set shard-logs or shard-placement to its earlier \
+     value",
 );
 const REBALANCE_USAGE: CommandError = CommandError::fixed(
     "ERR usage: QUORATE REBALANCE [PLAN] [BY SLOTS|BYTES|LOAD] | STATUS | CANCEL | CLOSE-LOGS",
@@ -160,8 +162,8 @@ fn cancel(layout: &mut Layout) -> Result<String, CommandError> {
     ))
 }
 
-/// Handles a repeated request for the current shard count. Plans the migrations again if they were cancelled before exactly the wanted
-/// shards owned slots.
+/// Handles a repeated request for the current shard count. Plans the migrations again if they were cancelled
+/// before exactly the wanted shards owned slots.
 pub(super) async fn plan_again(node: &Rc<Node>) -> Result<(), CommandError> {
     fn is_left_halfway(Layout { slot_map, plan }: &Layout) -> bool {
         let slots = plan.outcome(slot_map).0.slots();

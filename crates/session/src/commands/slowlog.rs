@@ -1,4 +1,5 @@
-//! SLOWLOG, and COMMANDLOG, which also has logs of large requests and large replies. They cover this node (R18).
+//! SLOWLOG, and COMMANDLOG, which also has logs of large requests and large replies. They cover this node
+//! (R18).
 
 use std::cell::RefCell;
 

@@ -54,7 +54,8 @@ fn parse_time(arg: &[u8], now_ms: u64) -> Result<u64, CommandError> {
     Some(time_ms.ok_or(NOT_A_TIME)?).filter(|ms| *ms <= now_ms + AHEAD_MS_MAX).ok_or(FUTURE)
 }
 
-/// Commits an entry. Once it is applied here, so is every write acknowledged before it, and the log time is current.
+/// Commits an entry. Once it is applied here, so is every write acknowledged before it, and the log time is
+/// current.
 async fn barrier(log: &Replica) -> Result<(), CommandError> {
     Call::write(log, 0, &[b"PING"]).answer().await.map(drop)
 }
@@ -77,7 +78,8 @@ async fn pass(node: &Node, log: &Replica, time_ms: u64) -> Result<(), CommandErr
     Ok(())
 }
 
-/// Passes a moment in all logs, and returns them. A log that is added meanwhile may have got keys before that moment.
+/// Passes a moment in all logs, and returns them. A log that is added meanwhile may have got keys before that
+/// moment.
 async fn pass_all(node: &Node, time_ms: u64) -> Result<&[Replica], CommandError> {
     loop {
         let logs = node.shards.all();
@@ -104,7 +106,8 @@ async fn open_at(node: &Node, time_ms: u64) -> Result<(u64, Snapshot), CommandEr
     Ok((time_ms, Snapshot::new(logs, views)))
 }
 
-/// Opens a snapshot of the present. Several logs reach a moment at different times, so they keep a history until all have passed it.
+/// Opens a snapshot of the present. Several logs reach a moment at different times, so they keep a history
+/// until all have passed it.
 async fn open_now(node: &Node) -> Result<(u64, Snapshot), CommandError> {
     if !node.shards.is_multi_shard() {
         // While an active-active region installs a merge, a view could have a part of a transaction.

@@ -52,7 +52,8 @@ pub(super) struct Record {
     pub(super) now: Option<SyncHandler>,
     pub(super) execution: Execution,
     pub(super) in_multi: InMulti,
-    /// Its asynchronous form may write to the log, also through another node. QUORATE REGION WAIT must cover that.
+    /// Its asynchronous form may write to the log, also through another node. QUORATE REGION WAIT must cover
+    /// that.
     pub(super) changes_cluster: bool,
 }
 
@@ -65,7 +66,8 @@ pub(super) enum Execution {
     Async(Predicate, AsyncHandler),
     /// On the executor if the predicate holds, because it may take long enough to delay Raft.
     OnExecutor(Predicate),
-    /// In steps if the predicate holds. The handler records its own duration. Otherwise the synchronous one replies with pushes.
+    /// In steps if the predicate holds. The handler records its own duration. Otherwise the synchronous one
+    /// replies with pushes.
     Steps(Predicate, AsyncHandler),
 }
 
@@ -74,7 +76,8 @@ pub(super) enum Execution {
 pub(super) enum InMulti {
     /// It runs in its position, on the gateway node.
     InOrder,
-    /// It runs on the gateway node before the transaction is applied, because it reads node-wide state that apply borrows.
+    /// It runs on the gateway node before the transaction is applied, because it reads node-wide state that
+    /// apply borrows.
     BeforeApply,
     /// It is refused, because it is asynchronous.
     Refused,

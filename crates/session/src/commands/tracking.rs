@@ -7,12 +7,12 @@ use crate::connection::describe::text;
 use crate::pubsub::tracking::Options;
 
 const OTHER_MODE: CommandError = CommandError::fixed(
-    "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling it with a \
-     different mode.",
+    "ERR You can't switch BCAST mode on/off before disabling tracking for this client, and then re-enabling \
+     it with a different mode.",
 );
 const OTHER_CHOICE: CommandError = CommandError::fixed(
-    "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and then re-enabling it with a \
-     different mode.",
+    "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and then re-enabling \
+     it with a different mode.",
 );
 
 /// The maximum number of prefixes per client.
@@ -81,7 +81,8 @@ pub(super) fn tracking(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Co
     }
     check_prefixes(&options.prefixes, old)?;
     if options.bcast && options.prefixes.is_empty() {
-        // The empty prefix matches every key. As in Redis it may be added after other prefixes, but none may be added after it.
+        // The empty prefix matches every key. As in Redis it may be added after other prefixes, but none may
+        // be added after it.
         options.prefixes.push(Vec::new());
     }
     // New prefixes are added to the existing ones.
@@ -101,10 +102,12 @@ fn check_prefixes(new: &[Vec<u8>], old: &[Vec<u8>]) -> Result<(), CommandError> 
     let error = |prefix: &[u8], what: &str, other: &[u8]| {
         let (prefix, other) = (text(prefix), text(other));
         CommandError::new(format!(
-            "ERR Prefix '{prefix}' overlaps with {what} prefix '{other}'. Prefixes for a single client must not overlap."
+            "ERR Prefix '{prefix}' overlaps with {what} prefix '{other}'. Prefixes for a single client must \
+             not overlap."
         ))
     };
-    // Sorted neighbours reveal whether any overlap. The pair that the error names depends on the order of the arguments.
+    // Sorted neighbours reveal whether any overlap. The pair that the error names depends on the order of the
+    // arguments.
     let mut all: Vec<&[u8]> = old.iter().chain(new).map(Vec::as_slice).collect();
     all.sort_unstable();
     if all.is_sorted_by(|a, b| !overlaps(a, b)) {
@@ -126,7 +129,8 @@ pub(super) fn caching(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Com
     let tracked = cx.connection.tracked.borrow().clone();
     let tracked = tracked.filter(|tracked| tracked.options.optin || tracked.options.optout);
     let tracked = tracked.ok_or(CommandError::fixed(
-        "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
+        "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode \
+         enabled",
     ))?;
     match text(args[2]).to_ascii_lowercase().as_str() {
         "yes" if tracked.options.optin => tracked.caching.set(Some(true)),

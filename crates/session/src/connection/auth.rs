@@ -10,7 +10,8 @@ pub(crate) struct Auth {
     pub(crate) user: Cell<u64>,
     pub(crate) user_name: RefCell<Name>,
     pub(crate) authenticated: Cell<bool>,
-    /// The user name and password hash of an AUTH before the node had caught up. They are revalidated afterwards.
+    /// The user name and password hash of an AUTH before the node had caught up. They are revalidated
+    /// afterwards.
     pub(crate) early_login: RefCell<Option<(Vec<u8>, [u8; 32])>>,
 }
 

@@ -45,7 +45,8 @@ impl Blocking {
         self.may_block.set(true);
     }
 
-    /// Whether the client waits for a key, for replicas or for the end of a pause, as INFO and CLIENT LIST count it.
+    /// Whether the client waits for a key, for replicas or for the end of a pause, as INFO and CLIENT LIST
+    /// count it.
     pub(crate) fn is_blocked(&self) -> bool {
         self.blocked.get().is_some() || self.is_waiting.get()
     }
@@ -75,7 +76,8 @@ impl Blocking {
 }
 
 impl Connection {
-    /// Requests that the blocked command be unblocked. It may still be served first. Returns false if there is nothing to unblock.
+    /// Requests that the blocked command be unblocked. It may still be served first. Returns false if there
+    /// is nothing to unblock.
     pub(crate) fn unblock(&self, replica: &Replica, release: UnblockReason) -> bool {
         if self.blocking.blocked.get().is_none()
             && self.blocking.may_block.get()
@@ -94,7 +96,8 @@ impl Connection {
         true
     }
 
-    /// Why the client must not block, if so. As in Redis, a client that has closed its sending side does not block.
+    /// Why the client must not block, if so. As in Redis, a client that has closed its sending side does not
+    /// block.
     pub(super) fn unblock_reason(&self) -> Option<UnblockReason> {
         let is_gone = self.closing.get() || self.input.is_closed();
         self.blocking.unblocked.get().or(is_gone.then_some(UnblockReason::Timeout))

@@ -42,9 +42,9 @@ pub(crate) fn describe(c: &Connection, current: &[&[u8]]) -> String {
     // Writing to a String cannot fail.
     let _ = write!(
         s,
-        "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={} db={} sub={} psub={} ssub={} multi={} qbuf={} \
-         qbuf-free={} argv-mem={} multi-mem={} rbs={} rbp={} obl={} oll=0 omem={} tot-mem={} events=r cmd={} \
-         user={} redir={} resp={} lib-name={} lib-ver={}",
+        "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={} db={} sub={} psub={} ssub={} multi={} \
+         qbuf={} qbuf-free={} argv-mem={} multi-mem={} rbs={} rbp={} obl={} oll=0 omem={} tot-mem={} \
+         events=r cmd={} user={} redir={} resp={} lib-name={} lib-ver={}",
         c.id,
         c.peer.addr,
         c.peer.local_addr,

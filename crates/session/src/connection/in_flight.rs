@@ -1,4 +1,5 @@
-//! The commands that a connection has submitted and not yet replied to, and the windows that limit their number.
+//! The commands that a connection has submitted and not yet replied to, and the windows that limit their
+//! number.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -106,7 +107,8 @@ impl InFlight {
         self.begun.set(self.begun.get() + count as u64);
     }
 
-    /// Marks the command just started, so that the keys it reads are tracked if the client has tracking on by then.
+    /// Marks the command just started, so that the keys it reads are tracked if the client has tracking on by
+    /// then.
     pub(crate) fn track_command(&self) {
         self.tracked_commands.borrow_mut().push_back(self.begun.get());
     }
@@ -147,21 +149,23 @@ impl InFlight {
         self.largest_reply.set(self.largest_reply.get().max(bytes));
     }
 
-    /// The number of commands that may be in flight from now on, judging by the largest recent reply. That size decays with each call.
+    /// The number of commands that may be in flight from now on, judging by the largest recent reply. That
+    /// size decays with each call.
     pub(crate) fn next_window(&self) -> usize {
         let largest = self.largest_reply.get().max(1);
         self.largest_reply.set(largest / 2);
         (WINDOW_BYTES / largest).clamp(1, PENDING_MAX)
     }
 
-    /// A [compound](super::replies::is_compound) command is submitted only while fewer commands than this are in flight. It starts as the limit for reads.
-    /// Each time a pipeline has filled it, the size of those replies sets it anew. It at most doubles.
+    /// A [compound](super::replies::is_compound) command is submitted only while fewer commands than this are
+    /// in flight. It starts as the limit for reads. Each time a pipeline has filled it, the size of those
+    /// replies sets it anew. It at most doubles.
     pub(crate) fn compound_window(&self) -> usize {
         self.compound_window.get()
     }
 
-    /// Admits a read with a reply of about this many bytes, behind `count` commands that are not added yet. That window limits the harm of
-    /// a wrong estimate.
+    /// Admits a read with a reply of about this many bytes, behind `count` commands that are not added yet.
+    /// That window limits the harm of a wrong estimate.
     pub(crate) fn expect_reply(&self, count: usize, bytes: usize) -> bool {
         let expected = self.expected_bytes.get().saturating_add(bytes);
         let fits = !self.may_expand.get()
@@ -188,15 +192,18 @@ pub(crate) struct LogPosition {
     pub(crate) seen: Cell<u64>,
     /// The log index of the last acknowledged write, which WAIT waits for.
     pub(crate) written: Cell<u64>,
-    /// An administrative command may have written to the log after that, at an index that this node does not know.
+    /// An administrative command may have written to the log after that, at an index that this node does not
+    /// know.
     pub(crate) has_unindexed_write: Cell<bool>,
-    /// For each group and active-active region to which writes were forwarded: the changeset that has them, unless that is unknown.
+    /// For each group and active-active region to which writes were forwarded: the changeset that has them,
+    /// unless that is unknown.
     pub(crate) forwarded: std::cell::RefCell<std::collections::BTreeMap<(u64, u32), Option<u64>>>,
     /// The forwarded writes that a rollback of their home may still have dropped.
     pub(crate) receipts: std::cell::RefCell<super::link::Receipts>,
     /// The last value of `written` for which `QUORATE REGION WAIT` has reported that the write may be void.
     pub(crate) reported_void: Cell<u64>,
-    /// The value of `written` when a write was last found void, unless the connection has forwarded another since.
+    /// The value of `written` when a write was last found void, unless the connection has forwarded another
+    /// since.
     pub(crate) void_at: Cell<Option<u64>>,
     /// When the last write was forwarded.
     pub(crate) forwarded_at: Cell<Option<quorate_env::Instant>>,

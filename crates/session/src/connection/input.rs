@@ -13,15 +13,16 @@ use super::Connection;
 
 /// How often a connection that waits for memory retries.
 const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-/// In bytes per second. While other connections wait for memory, a command that arrives more slowly loses its reservation.
+/// In bytes per second. While other connections wait for memory, a command that arrives more slowly loses its
+/// reservation.
 const RATE_MIN: f64 = (1 << 20) as f64;
 /// How often the arrival rate is checked.
 pub(crate) const RATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reply to a large command for which there is no memory.
 pub(crate) const NO_MEMORY: CommandError = CommandError::fixed(
-    "CLUSTERDOWN OVERLOADED the command was not applied: this node has no memory for so large a command now. It is safe to \
-     retry; queue-memory-limit says how much it takes",
+    "CLUSTERDOWN OVERLOADED the command was not applied: this node has no memory for so large a command now. \
+     It is safe to retry; queue-memory-limit says how much it takes",
 );
 
 /// The receiving side of a connection, as the rest of the node sees it. The session owns the buffer.
@@ -47,9 +48,10 @@ impl Input {
 
 /// A connection's memory reservation for commands that have not been submitted yet.
 ///
-/// A large command is charged in full before the rest of it is read, and a second time for the batch that it is copied into. A command that
-/// has started can therefore finish, and partly received commands cannot deadlock. A waiting connection reads nothing, so TCP applies
-/// backpressure. After a timeout the command is refused and its bytes are skipped.
+/// A large command is charged in full before the rest of it is read, and a second time for the batch that it
+/// is copied into. A command that has started can therefore finish, and partly received commands cannot
+/// deadlock. A waiting connection reads nothing, so TCP applies backpressure. After a timeout the command is
+/// refused and its bytes are skipped.
 pub(crate) struct Incoming {
     budget: Budget,
     charge: Charge,
@@ -87,7 +89,8 @@ impl Incoming {
         }
     }
 
-    /// Waits at most `max_wait` for memory for the command that is arriving. `queued` bytes of earlier commands wait for EXEC.
+    /// Waits at most `max_wait` for memory for the command that is arriving. `queued` bytes of earlier
+    /// commands wait for EXEC.
     pub(crate) async fn admit(
         &mut self,
         decoder: &mut Decoder,
@@ -123,7 +126,8 @@ impl Incoming {
         Admission::Admitted
     }
 
-    /// Charges the commands that wait for EXEC. They are small and have already been read, so there is no waiting for memory.
+    /// Charges the commands that wait for EXEC. They are small and have already been read, so there is no
+    /// waiting for memory.
     fn admit_queued(&mut self, queued: usize) -> Admission {
         if queued < STEP_BYTES && !self.is_large() {
             return Admission::Admitted;

@@ -52,7 +52,8 @@ pub(crate) type EntryId = [i64; 3];
 pub(crate) enum Standing {
     /// The home has not told their position yet.
     Acknowledged,
-    /// No changeset after `last` has any of them, and the entry covers them. A home before release 0.3.0 tells no entry.
+    /// No changeset after `last` has any of them, and the entry covers them. A home before release 0.3.0
+    /// tells no entry.
     Placed {
         last: u64,
         entry: Option<EntryId>,

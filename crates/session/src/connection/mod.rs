@@ -61,7 +61,8 @@ pub(crate) use output::OUTPUT_BYTES_MAX;
 pub(crate) use peer::Peer;
 pub(crate) use traffic::Traffic;
 
-/// A client connection. It is shared by its session, the client registry, and the replicas while commands are in flight.
+/// A client connection. It is shared by its session, the client registry, and the replicas while commands are
+/// in flight.
 pub struct Connection {
     /// Unique in the cluster.
     pub(crate) id: u64,
@@ -100,7 +101,8 @@ pub struct Connection {
     pub(crate) memory: ConnectionMemory,
     /// The last reply was an error.
     pub(crate) failed: Cell<bool>,
-    /// The last reply shows that a script or transaction may not have run: a refusal, or the null of an aborted EXEC in RESP2.
+    /// The last reply shows that a script or transaction may not have run: a refusal, or the null of an
+    /// aborted EXEC in RESP2.
     pub(crate) may_not_have_run: Cell<bool>,
     /// The REPLCONF options of a Redis replica.
     pub(crate) replconf: Cell<ReplconfOptions>,
@@ -187,7 +189,8 @@ impl Connection {
         self.in_flight.add(1);
     }
 
-    /// Whether the client is in RESP2 subscriber mode. Its commands are restricted, because RESP2 cannot distinguish messages from replies.
+    /// Whether the client is in RESP2 subscriber mode. Its commands are restricted, because RESP2 cannot
+    /// distinguish messages from replies.
     pub(crate) fn is_resp2_subscriber(&self) -> bool {
         self.protocol.get() == Protocol::Resp2 && !self.subscriptions.borrow().is_empty()
     }
@@ -204,7 +207,8 @@ impl Connection {
         self.access.acl_log.record(AclEvent { reason, context, object, user, client });
     }
 
-    /// Closes the connection because its user has lost a permission. The reply to the command that may have caused this is sent first.
+    /// Closes the connection because its user has lost a permission. The reply to the command that may have
+    /// caused this is sent first.
     pub(crate) fn close_after_reply(&self) {
         if self.output.has_buffered_reply.get() && !self.blocking.may_block.get() {
             self.closes_after_reply.set(true);

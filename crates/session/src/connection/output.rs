@@ -1,8 +1,9 @@
 //! Buffers replies and writes them to the socket.
 //!
-//! A client may send a long pipeline and read nothing until it has sent all of it. Waiting for that client to read would deadlock. Output
-//! that the socket does not accept is therefore buffered, and the session keeps executing commands until the buffer is large. After that it
-//! still reads commands without executing them ([`ReadAhead`]).
+//! A client may send a long pipeline and read nothing until it has sent all of it. Waiting for that client to
+//! read would deadlock. Output that the socket does not accept is therefore buffered, and the session keeps
+//! executing commands until the buffer is large. After that it still reads commands without executing them
+//! ([`ReadAhead`]).
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -19,17 +20,21 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::Connection;
 
-/// A connection whose unread replies exceed this is closed. `client-output-buffer-limit` may set a lower limit.
+/// A connection whose unread replies exceed this is closed. `client-output-buffer-limit` may set a lower
+/// limit.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 1 << 30;
-/// The reply to a write is dropped only if the replies of other clients take both this much and the whole memory budget.
+/// The reply to a write is dropped only if the replies of other clients take both this much and the whole
+/// memory budget.
 const OTHERS_BYTES_MIN: usize = 256 << 20;
 /// Output beyond this is flushed before more commands are executed.
 pub(crate) const OUTPUT_SOFT_BYTES: usize = 256 << 10;
-/// Commands of a client that does not read are executed until this much output is buffered, if the memory budget allows.
+/// Commands of a client that does not read are executed until this much output is buffered, if the memory
+/// budget allows.
 const OUTPUT_AHEAD_BYTES: usize = 16 << 20;
 /// All such output together may use 1/16 of the node's memory budget.
 const OUTPUT_AHEAD_SHARE: usize = 16;
-/// The read-ahead of all such clients may use 1/8 of the budget, which leaves space for other clients' commands.
+/// The read-ahead of all such clients may use 1/8 of the budget, which leaves space for other clients'
+/// commands.
 pub(super) const INPUT_AHEAD_SHARE: usize = 8;
 /// A larger output buffer is freed once it has been written.
 pub(crate) const OUTPUT_KEEP_BYTES: usize = 64 << 10;
@@ -42,7 +47,8 @@ pub(crate) struct Output {
     pub(crate) buffer: RefCell<Vec<u8>>,
     /// The offset in `buffer` of the reply that is being written.
     pub(super) reply_start: Cell<Option<usize>>,
-    /// A reply is buffered elsewhere and will be delivered later. Pushes that arrive meanwhile must follow it (R42).
+    /// A reply is buffered elsewhere and will be delivered later. Pushes that arrive meanwhile must follow it
+    /// (R42).
     pub(super) has_buffered_reply: Cell<bool>,
     /// Pushes that are deferred until the current reply is complete.
     pub(super) deferred: RefCell<Vec<u8>>,
@@ -101,8 +107,8 @@ impl Output {
 
     /// Whether the budget allows `waiting` bytes of output that end with a push of `push_bytes`.
     pub(super) fn accept_push(&self, waiting: usize, push_bytes: usize) -> bool {
-        // The budget admits any amount for a lone client, so that one large message passes. That must not cover a growing backlog,
-        // whose buffer can take twice its length.
+        // The budget admits any amount for a lone client, so that one large message passes. That must not
+        // cover a growing backlog, whose buffer can take twice its length.
         let is_backlog_small = waiting - push_bytes <= self.budget.limit() / 2;
         waiting <= REFUSABLE_BYTES
             || waiting < self.charged.get() + STEP_BYTES
@@ -180,7 +186,8 @@ impl Output {
         }
     }
 
-    /// Puts the replies that an I/O thread could not write before all other output. Nothing else is being written.
+    /// Puts the replies that an I/O thread could not write before all other output. Nothing else is being
+    /// written.
     pub(crate) fn send_first(&self, bytes: Vec<u8>) {
         self.writing.set(bytes.len());
         self.sending.replace(Sending { bytes, sent: 0 });
@@ -195,7 +202,8 @@ struct Sending {
 }
 
 impl Sending {
-    /// Takes the connection's next output once the current buffer is written. Returns whether there is anything to write.
+    /// Takes the connection's next output once the current buffer is written. Returns whether there is
+    /// anything to write.
     fn refill(&mut self, output: &Output) -> bool {
         if self.sent < self.bytes.len() {
             return true;
@@ -271,7 +279,8 @@ pub(crate) async fn drain(stream: &mut Stream, connection: &Connection) -> io::R
     Ok(())
 }
 
-/// Waits until the session is woken, output has been written, or input has arrived. Input goes to `decoder`, and its length is returned.
+/// Waits until the session is woken, output has been written, or input has arrived. Input goes to `decoder`,
+/// and its length is returned.
 pub(crate) async fn wait_for_event(
     stream: &mut Stream,
     connection: &Connection,

@@ -1,7 +1,8 @@
 //! The replies that another region sends for a client: back-pressure and accounting (R203).
 //!
-//! A forwarded command stays in flight until the client has room for its reply. The client may read nothing until it has sent its whole
-//! pipeline, so its input is buffered here while the session waits for such a command.
+//! A forwarded command stays in flight until the client has room for its reply. The client may read nothing
+//! until it has sent its whole pipeline, so its input is buffered here while the session waits for such a
+//! command.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -32,7 +33,8 @@ pub(crate) struct Relay {
     /// The memory of the reply that is arriving, and its charge.
     arriving: Cell<usize>,
     arriving_charge: RefCell<Charge>,
-    /// The positions of forwarded replies in the connection's output stream. Those that have been sent are removed lazily.
+    /// The positions of forwarded replies in the connection's output stream. Those that have been sent are
+    /// removed lazily.
     written: RefCell<VecDeque<Range<u64>>>,
     /// How much of an incomplete reply has been written.
     partial: Cell<usize>,
@@ -130,7 +132,8 @@ impl Connection {
         may_execute(self, &self.relay.budget) || is_injected(Bug::ForwardingWithoutBackPressure)
     }
 
-    /// Waits until there is room, or the connection has ended. Meanwhile the session buffers up to `input_max` bytes of input.
+    /// Waits until there is room, or the connection has ended. Meanwhile the session buffers up to
+    /// `input_max` bytes of input.
     pub(crate) async fn until_room_for_forwarded(&self, input_max: usize) {
         self.relay.input_max.set(input_max);
         while !self.has_room_for_forwarded() && !self.closing.get() {
@@ -152,7 +155,8 @@ impl Connection {
         }
     }
 
-    /// Writes a forwarded reply, or its last part. `has_more`: the home may already have executed later commands.
+    /// Writes a forwarded reply, or its last part. `has_more`: the home may already have executed later
+    /// commands.
     pub(crate) fn finish_forwarded(&self, bytes: &[u8], has_more: bool) {
         // An invalidation must not overtake a later reply with the value that it is for.
         let pushes = (has_more && self.is_tracking()).then(|| self.output.deferred.take());

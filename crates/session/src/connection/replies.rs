@@ -1,4 +1,5 @@
-//! The one way in which a reply or a push for a connection is produced, and the memory that it may take (R203).
+//! The one way in which a reply or a push for a connection is produced, and the memory that it may take
+//! (R203).
 
 use quorate_keyspace::command::{Categories, Command, Flags, Nested, Props};
 use quorate_keyspace::{Reply, ReplyKind, ReplyMemory, Reservation};
@@ -17,8 +18,8 @@ pub(crate) fn is_quick(command: &Command, args: &[&[u8]]) -> bool {
         && args.iter().all(|arg| arg.len() <= QUICK_MAX.1)
 }
 
-/// Whether a command executes others, or returns data that it leaves stored. It takes the write path, but its replies may be as large as
-/// those of any read.
+/// Whether a command executes others, or returns data that it leaves stored. It takes the write path, but its
+/// replies may be as large as those of any read.
 #[inline]
 pub(crate) fn is_compound(command: &Command) -> bool {
     command.categories.contains(Categories::SCRIPTING) || command.has(Props::LARGE_REPLY)
@@ -42,7 +43,8 @@ pub(crate) fn is_cluster_failure(reply: &[u8]) -> bool {
 const DATA_ERRORS: [&[u8]; 3] = [b"-CONFLICT ", b"-WRONGTYPE ", b"-ERR "];
 
 impl Connection {
-    /// Appends a reply to the output, or to a buffer that is sent later. Returns false if it has closed the connection instead.
+    /// Appends a reply to the output, or to a buffer that is sent later. Returns false if it has closed the
+    /// connection instead.
     #[inline]
     pub(super) fn produce(
         &self,
@@ -145,7 +147,8 @@ impl Connection {
         }
     }
 
-    /// Closes the connection if its unread pushes exceed the memory budget. Unlike a read, a push cannot be refused.
+    /// Closes the connection if its unread pushes exceed the memory budget. Unlike a read, a push cannot be
+    /// refused.
     fn check_push_memory(&self, out: &mut Vec<u8>, push_bytes: usize) {
         let waiting = self.output.writing.get() + out.len();
         if !self.output.accept_push(waiting, push_bytes) {
@@ -170,7 +173,8 @@ impl Connection {
         self.account_memory(self.output.writing.get() + out.len());
     }
 
-    /// Like [`Self::reply`], for a [quick](is_quick) read. Returns false, without a reply, if that is not short.
+    /// Like [`Self::reply`], for a [quick](is_quick) read. Returns false, without a reply, if that is not
+    /// short.
     pub(crate) fn try_short_reply(&self, read: &mut dyn FnMut(&mut Reply<'_>)) -> bool {
         self.stats.restart_timer();
         self.try_read(|reply| {

@@ -1,4 +1,5 @@
-//! Runs single steps of a session on the executor (R20). Copying or hashing a large request takes longer than Raft can wait.
+//! Runs single steps of a session on the executor (R20). Copying or hashing a large request takes longer than
+//! Raft can wait.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -13,7 +14,8 @@ use quorate_resp::Decoder;
 use super::{Connection, LARGE_BYTES};
 
 impl Connection {
-    /// If `bytes` is large, the caller continues on the executor until it next waits. Only the task of the session may call this.
+    /// If `bytes` is large, the caller continues on the executor until it next waits. Only the task of the
+    /// session may call this.
     pub(crate) async fn before_copying(&self, bytes: usize) {
         if bytes >= LARGE_BYTES && !is_injected(Bug::LargeRequestInEventLoop) {
             self.needs_executor.set(true);
@@ -31,7 +33,8 @@ impl Connection {
         }
     }
 
-    /// Like [`Self::before_copying`], for a reply that has been read already. An invalidation must not overtake it (R42), so pushes wait until it is written.
+    /// Like [`Self::before_copying`], for a reply that has been read already. An invalidation must not
+    /// overtake it (R42), so pushes wait until it is written.
     pub(crate) async fn before_copying_reply(&self, bytes: usize) {
         self.output.has_buffered_reply.set(true);
         self.before_copying(bytes).await;
@@ -40,7 +43,8 @@ impl Connection {
         }
     }
 
-    /// Polls the session of this connection: in the event loop, or on the executor after [`Self::before_copying`].
+    /// Polls the session of this connection: in the event loop, or on the executor after
+    /// [`Self::before_copying`].
     pub(crate) async fn drive<T: 'static>(
         &self,
         replica: &Replica,

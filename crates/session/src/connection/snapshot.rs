@@ -29,7 +29,8 @@ impl Snapshot {
         Self { logs: logs.to_vec(), views, workspace: RefCell::default() }
     }
 
-    /// Executes the command or transaction in `payload`, and replies. The connection has no command in flight.
+    /// Executes the command or transaction in `payload`, and replies. The connection has no command in
+    /// flight.
     pub(crate) fn read(&self, connection: &Connection, payload: &[u8], locals: Vec<LocalStep>, seed: u64) {
         connection.stats.restart_timer();
         connection.begin_exclusive();
@@ -40,7 +41,8 @@ impl Snapshot {
         connection.done(connection.position.written.get());
     }
 
-    /// Like [`Self::read`], for a quick command outside the executor. Returns false, without a reply, if that is not short.
+    /// Like [`Self::read`], for a quick command outside the executor. Returns false, without a reply, if that
+    /// is not short.
     pub(crate) fn try_short_read(&self, connection: &Connection, payload: &[u8], seed: u64) -> bool {
         connection.try_short_reply(&mut |reply| {
             let mark = reply.mark();

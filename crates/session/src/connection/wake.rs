@@ -4,7 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
-/// Like tokio's `Notify`, for one waiting task on the same thread. It takes no lock, and all replies of an entry cause one wake-up.
+/// Like tokio's `Notify`, for one waiting task on the same thread. It takes no lock, and all replies of an
+/// entry cause one wake-up.
 #[derive(Default)]
 pub(crate) struct Wake {
     is_notified: Cell<bool>,

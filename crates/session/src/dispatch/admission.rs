@@ -24,7 +24,8 @@ struct Gateway<'a> {
 }
 
 impl Caller for Gateway<'_> {
-    /// A refusal here does not affect the log, so the newest rules can protect the cluster before its version is raised.
+    /// A refusal here does not affect the log, so the newest rules can protect the cluster before its version
+    /// is raised.
     fn level(&self) -> &'static Behaviour {
         level::behaviour(level::NEWEST)
     }
@@ -62,16 +63,16 @@ pub(crate) fn admit(
     }
 }
 
-/// A command that the cluster version lacks aborts its transaction, like any unknown command. In the log, members of different releases
-/// would disagree on the keys of that transaction.
+/// A command that the cluster version lacks aborts its transaction, like any unknown command. In the log,
+/// members of different releases would disagree on the keys of that transaction.
 fn check_known(node: &Node, args: &[&[u8]]) -> Result<(), Refusal> {
     let line = admission::once_inner(args).unwrap_or(args);
     let level = node.replica.with_keyspace(|k| k.level());
     command::unknown_at(level, line).map_or(Ok(()), |error| Err(error.into()))
 }
 
-/// Below cluster version 7, apply does not check who owns a ONCE session. This node refuses a session in which it has seen commands of
-/// another user.
+/// Below cluster version 7, apply does not check who owns a ONCE session. This node refuses a session in
+/// which it has seen commands of another user.
 #[cold]
 fn check_session(node: &Node, user: u64, args: &[&[u8]]) -> Result<(), Refusal> {
     let is_checked = || node.replica.with_keyspace(|k| k.level().owns_sessions);
@@ -80,8 +81,8 @@ fn check_session(node: &Node, user: u64, args: &[&[u8]]) -> Result<(), Refusal> 
     Ok(shards.try_for_each(|shard| shard.with_keyspace(|k| k.check_session(user, session)))?)
 }
 
-/// Publishes the settings of this node that apply needs. Scripts must not see a renamed command, so a node that renames any waits for the
-/// first attempt before it serves.
+/// Publishes the settings of this node that apply needs. Scripts must not see a renamed command, so a node
+/// that renames any waits for the first attempt before it serves.
 pub(crate) async fn publish(node: &Rc<Node>) {
     if !node.renamed.is_empty() {
         write_renames(node).await;
@@ -98,8 +99,8 @@ pub(crate) async fn publish(node: &Rc<Node>) {
     });
 }
 
-/// At cluster version 6, the leader hides the internal commands from ONCE while all members run a release that does so. A replica that runs
-/// release e05e00e would execute them.
+/// At cluster version 6, the leader hides the internal commands from ONCE while all members run a release
+/// that does so. A replica that runs release e05e00e would execute them.
 async fn hide_internal_commands(node: &Node) {
     let (level, is_set) =
         node.replica.with_keyspace(|k| (k.level().level, k.metadata().contains_key(HIDES_INTERNAL_SETTING)));
@@ -118,7 +119,8 @@ async fn hide_internal_commands(node: &Node) {
     }
 }
 
-/// Publishes this node's renamed commands, and removes those of former members. Returns false if a write has failed.
+/// Publishes this node's renamed commands, and removes those of former members. Returns false if a write has
+/// failed.
 async fn write_renames(node: &Node) -> bool {
     for line in changes_of_renames(node) {
         let line: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();

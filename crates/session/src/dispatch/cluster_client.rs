@@ -1,4 +1,5 @@
-//! Dispatch for cluster clients, which send some commands to every primary and expect each to answer for its own slots.
+//! Dispatch for cluster clients, which send some commands to every primary and expect each to answer for its
+//! own slots.
 
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::command::Command;
@@ -47,7 +48,8 @@ impl State {
         Some(self.dispatch(&args.iter().copied().chain(option).collect::<Vec<_>>()))
     }
 
-    /// Starts a command that cluster clients send to every primary. `None` for any other command, and with one shard.
+    /// Starts a command that cluster clients send to every primary. `None` for any other command, and with
+    /// one shard.
     #[cold]
     pub(super) fn execute_on_primary(&self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
         let is_read = all_shards::depends_on_primary(command);

@@ -1,7 +1,8 @@
 //! The [fast path](super::fast_path) for MULTI, the simple commands after it, and EXEC.
 //!
-//! Many libraries send each pipeline as a transaction. Only the checks of [`State::dispatch`] are replaced here, by one check of the
-//! connection and the node for all commands. The commands have their ordinary handlers.
+//! Many libraries send each pipeline as a transaction. Only the checks of [`State::dispatch`] are replaced
+//! here, by one check of the connection and the node for all commands. The commands have their ordinary
+//! handlers.
 
 use std::cell::LazyCell;
 
@@ -19,7 +20,8 @@ use crate::connection::replies::is_compound;
 const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 
 impl State {
-    /// Dispatches the part of a transaction that starts the input, if there is one. Returns its length, and whether more input is needed.
+    /// Dispatches the part of a transaction that starts the input, if there is one. Returns its length, and
+    /// whether more input is needed.
     pub(crate) fn try_fast_multi(&mut self, decoder: &mut Decoder, window: usize) -> Option<(usize, bool)> {
         let input = decoder.unparsed()?;
         let was_open = self.queue.is_some();
@@ -40,7 +42,8 @@ impl State {
             let Some(command) = command::lookup(args[0]) else { break };
             let is_next = match (&self.queue, command.control) {
                 (None, _) => bytes == 0,
-                // Only a short transaction of simple commands, on an idle connection, is certain to be submitted at once.
+                // Only a short transaction of simple commands, on an idle connection, is certain to be
+                // submitted at once.
                 (Some(queue), Control::Exec) => {
                     !was_open
                         && c.watched.get() == 0

@@ -1,9 +1,11 @@
 //! The fast path for runs of simple commands.
 //!
-//! A *simple* command reads or writes keys, and needs no check other than the ACL. The state of the node and the connection is then
-//! checked once per run, and not once per command. Parsing a run needs only [`Rules`], so an I/O thread can do it.
+//! A *simple* command reads or writes keys, and needs no check other than the ACL. The state of the node and
+//! the connection is then checked once per run, and not once per command. Parsing a run needs only [`Rules`],
+//! so an I/O thread can do it.
 //!
-//! With several logs, a run belongs to one of them. A pipeline that has other commands too is left whole, to be [gathered](super::pipeline).
+//! With several logs, a run belongs to one of them. A pipeline that has other commands too is left whole, to
+//! be [gathered](super::pipeline).
 //!
 //! The fast path produces no errors. It leaves every other case in the input, for [`State::dispatch`].
 
@@ -69,7 +71,8 @@ pub(crate) struct Rules {
 }
 
 impl Rules {
-    /// Whether a run that was parsed under `self` is permitted under `newer`. An outdated route only costs a network hop.
+    /// Whether a run that was parsed under `self` is permitted under `newer`. An outdated route only costs a
+    /// network hop.
     pub(crate) fn is_valid_under(&self, newer: &Self) -> bool {
         self.users.as_ref().map(Arc::as_ptr) == newer.users.as_ref().map(Arc::as_ptr)
             && self.placement.as_ref().map(Arc::as_ptr) == newer.placement.as_ref().map(Arc::as_ptr)
@@ -94,7 +97,8 @@ impl Rules {
     }
 }
 
-/// The simple commands at the start of a connection's input. They stay in the input until they are executed or submitted.
+/// The simple commands at the start of a connection's input. They stay in the input until they are executed
+/// or submitted.
 #[derive(Default)]
 pub(crate) struct Run {
     /// `None` if the run is empty.
@@ -130,7 +134,8 @@ pub(crate) struct Window {
 }
 
 impl Run {
-    /// Parses the longest run at the start of `input`. `admits_read` decides on each read behind writes beyond [`READS_PENDING_MAX`].
+    /// Parses the longest run at the start of `input`. `admits_read` decides on each read behind writes
+    /// beyond [`READS_PENDING_MAX`].
     pub(crate) fn parse(
         &mut self,
         input: &[u8],
@@ -204,8 +209,8 @@ impl Run {
         }
     }
 
-    /// Ends the run before a command that cannot be part of it. With several logs, that empties the run: gathering the whole pipeline
-    /// takes fewer rounds than waiting for each part.
+    /// Ends the run before a command that cannot be part of it. With several logs, that empties the run:
+    /// gathering the whole pipeline takes fewer rounds than waiting for each part.
     fn end_before_other(&mut self, rules: &Rules) {
         if rules.logs.is_some() {
             (self.kind, self.count, self.bytes) = (None, 0, 0);
@@ -269,7 +274,8 @@ impl State {
         })
     }
 
-    /// Executes or submits the run at the start of the input, if there is one. Returns its length, and whether more input is needed.
+    /// Executes or submits the run at the start of the input, if there is one. Returns its length, and
+    /// whether more input is needed.
     pub(crate) fn try_fast_path(&self, decoder: &mut Decoder, window: usize) -> Option<(usize, bool)> {
         let c = &self.connection;
         let input = decoder.unparsed().filter(|input| !input.is_empty())?;
@@ -329,7 +335,8 @@ impl State {
         })
     }
 
-    /// Submits a run of writes, whose requests start `input`. Returns false if they must be dispatched one by one.
+    /// Submits a run of writes, whose requests start `input`. Returns false if they must be dispatched one by
+    /// one.
     pub(crate) fn submit_writes(&self, run: &Run, input: &[u8]) -> bool {
         let (node, c) = (&self.node, &self.connection);
         // A script that may publish needs the subscriber counts in its entry.
@@ -376,7 +383,8 @@ mod tests {
 
     use super::*;
 
-    /// The kind and the length of the run that starts these commands, with `pending` of at most 100 commands in flight.
+    /// The kind and the length of the run that starts these commands, with `pending` of at most 100 commands
+    /// in flight.
     fn run_of(lines: &[&str], pending: usize) -> (Option<Kind>, usize) {
         run_with_logs(lines, pending, 1)
     }

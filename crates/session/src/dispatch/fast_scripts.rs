@@ -12,8 +12,8 @@ use super::reads::script_payload;
 use crate::connection::Lane;
 
 impl State {
-    /// Queues the scripts at the start of `input` as reads, unless another command follows them. Returns their length, and whether more
-    /// input is needed. The connection has nothing in flight.
+    /// Queues the scripts at the start of `input` as reads, unless another command follows them. Returns
+    /// their length, and whether more input is needed. The connection has nothing in flight.
     pub(super) fn try_read_only_scripts(
         &self,
         input: &[u8],

@@ -34,8 +34,8 @@ const COMMAND_BYTES: usize = 48;
 const ARG_BYTES: usize = 16;
 
 impl State {
-    /// If EXEC has submitted a transaction since the last call: the length of the replies to its MULTI and its queued commands. Output of
-    /// just that length has nothing else that the client could be waiting for.
+    /// If EXEC has submitted a transaction since the last call: the length of the replies to its MULTI and
+    /// its queued commands. Output of just that length has nothing else that the client could be waiting for.
     pub(crate) fn take_held_bytes(&mut self) -> Option<usize> {
         self.held_bytes.take()
     }
@@ -66,7 +66,8 @@ impl State {
         Dispatch::Done
     }
 
-    /// Starts a new set of watches. A WATCH still in flight adds its keys to the old set, which preserves program order.
+    /// Starts a new set of watches. A WATCH still in flight adds its keys to the old set, which preserves
+    /// program order.
     pub(super) fn unwatch_in_order(&mut self) {
         if self.forwarding.watches_in.get().is_some() {
             self.forwarding.unwatch();
@@ -227,7 +228,8 @@ impl State {
             self.replayed.clear();
             return self.refuse_exec(&SEARCH_WITH_WRITES);
         }
-        // Wait for the tokens of WATCH, and for reads in flight, which must not be reordered with the transaction.
+        // Wait for the tokens of WATCH, and for reads in flight, which must not be reordered with the
+        // transaction.
         let c = self.connection.clone();
         let shard_set = self.shards_of_exec();
         let is_large = || self.queue.as_ref().is_some_and(|queue| queue.transaction.bytes() >= LARGE_BYTES);
@@ -306,7 +308,8 @@ impl State {
         c.in_flight.may_expand.update(|may| may || queue.may_expand);
         c.in_flight.has_events.update(|has| has || has_events);
         if queue.tracks {
-            // CLIENT CACHING and CLIENT TRACKING in the transaction may cover only some steps. Tracking extra keys is harmless.
+            // CLIENT CACHING and CLIENT TRACKING in the transaction may cover only some steps. Tracking extra
+            // keys is harmless.
             c.in_flight.track_command();
         }
         if queue.transaction.bytes() >= LARGE_BYTES {
@@ -368,7 +371,8 @@ fn add_step(
     let (node, connection) = (node.clone(), connection.clone());
     match command.handler {
         Handler::Connection(_) if command.control == Control::Select => {
-            // SELECT applies to the later commands of the transaction, and to the connection only if the transaction is executed.
+            // SELECT applies to the later commands of the transaction, and to the connection only if the
+            // transaction is executed.
             let chosen = parse_db(args[1], node.databases());
             queue.db = *chosen.as_ref().unwrap_or(&queue.db);
             queue.selects = true;

@@ -1,7 +1,8 @@
 //! Pipelining with several shards.
 //!
 //! Commands that arrive together are gathered into a batch. If their keys are in several shards, the batch is
-//! [split](super::pipeline_split), or runs as one cross-shard transaction if some command needs that. Both preserve program order (R40).
+//! [split](super::pipeline_split), or runs as one cross-shard transaction if some command needs that. Both
+//! preserve program order (R40).
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -236,7 +237,8 @@ struct Routed {
 }
 
 impl Routed {
-    /// Submits it under shared locks, run by run, or as a transaction. Transactions on the same keys run one after the other.
+    /// Submits it under shared locks, run by run, or as a transaction. Transactions on the same keys run one
+    /// after the other.
     fn submit(self) {
         let Self { client, lines, routes, writes, needs_isolation } = self;
         let (node, c) = (&client.node.clone(), &client.connection.clone());

@@ -1,8 +1,9 @@
-//! Pipelines over several logs that take no exclusive locks. Each log gets its own commands, and the replies are put back in order.
+//! Pipelines over several logs that take no exclusive locks. Each log gets its own commands, and the replies
+//! are put back in order.
 //!
-//! If order matters only within each slot, all logs get their commands at once. Otherwise the logs prepare them under shared locks, or the
-//! pipeline is split into *runs* of consecutive commands for one log. Each run starts when the one before it is acknowledged (R130), and a
-//! failed run ends the pipeline (R131).
+//! If order matters only within each slot, all logs get their commands at once. Otherwise the logs prepare
+//! them under shared locks, or the pipeline is split into *runs* of consecutive commands for one log. Each
+//! run starts when the one before it is acknowledged (R130), and a failed run ends the pipeline (R131).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};

@@ -1,7 +1,8 @@
 //! PUBLISH behind the pending writes of its connection (R18).
 //!
-//! The gateway node publishes the message when apply reaches its position, so the writes behind it can share that entry. The events of an
-//! entry are delivered at its end. The message keeps its position among them on this node, and follows them on the others.
+//! The gateway node publishes the message when apply reaches its position, so the writes behind it can share
+//! that entry. The events of an entry are delivered at its end. The message keeps its position among them on
+//! this node, and follows them on the others.
 
 use std::rc::Rc;
 
@@ -15,7 +16,8 @@ use crate::commands::pubsub::publish_after;
 use crate::connection::Lane;
 use crate::node::Node;
 
-/// The messages that wait on one node. They are sent without a pause, so they must fit into the queue of a peer.
+/// The messages that wait on one node. They are sent without a pause, so they must fit into the queue of a
+/// peer.
 const WAITING_BYTES_MAX: usize = 1 << 20;
 /// The overhead of a waiting message.
 const MESSAGE_BYTES: usize = 64;
@@ -39,8 +41,8 @@ impl Drop for Waiting {
 }
 
 impl State {
-    /// Whether a script that writes must wait for a queued PUBLISH. Other nodes deliver that after all messages of its entry, and a
-    /// script's source does not always show that it publishes.
+    /// Whether a script that writes must wait for a queued PUBLISH. Other nodes deliver that after all
+    /// messages of its entry, and a script's source does not always show that it publishes.
     pub(super) fn script_could_overtake_message(&self) -> bool {
         self.connection.in_flight.has_messages.get() && self.node.channels.has_subscribers()
     }

@@ -1,4 +1,5 @@
-//! The shortcuts of reads: inline execution on the leader, read-only scripts and transactions, and the limit on reads in flight.
+//! The shortcuts of reads: inline execution on the leader, read-only scripts and transactions, and the limit
+//! on reads in flight.
 
 use std::rc::Rc;
 
@@ -80,7 +81,8 @@ impl State {
             && shards.opened()[shard].read_inline(read) > 0
     }
 
-    /// The same for a run of `count` quick reads, which `routes` has assigned to one log. Returns the number executed.
+    /// The same for a run of `count` quick reads, which `routes` has assigned to one log. Returns the number
+    /// executed.
     pub(super) fn try_inline_run(
         &self,
         run: &EncodedCommands,
@@ -108,7 +110,8 @@ impl State {
         })
     }
 
-    /// Returns false, without a reply, if that is long or depends on a key that has expired since the last entry (R2).
+    /// Returns false, without a reply, if that is long or depends on a key that has expired since the last
+    /// entry (R2).
     fn execute_inline(&self, k: &Keyspace, args: &[&[u8]], now_ms: u64, seed: u64) -> bool {
         let c = &self.connection;
         let before = c.output.bytes();
@@ -131,7 +134,8 @@ impl State {
             Some(ShardSet::One(shard)) => &shards.opened()[shard],
             _ => &self.node.replica,
         };
-        // The leader of a log that this node lacks executes the request. Log 0 has the same commands and all scripts.
+        // The leader of a log that this node lacks executes the request. Log 0 has the same commands and all
+        // scripts.
         if replica.is_non_hosting() {
             let is_forwarded = |k: &Keyspace| k.level().answers_remote_calls && k.only_reads(command, args);
             return !replica.reads_through_log() && self.node.replica.with_keyspace(is_forwarded);
@@ -159,9 +163,11 @@ impl State {
         }
     }
 
-    /// Whether a read may follow the writes in flight. The caller adds its own `count` commands, of these `bytes`, to them.
+    /// Whether a read may follow the writes in flight. The caller adds its own `count` commands, of these
+    /// `bytes`, to them.
     ///
-    /// Nothing can stop such a read later, so beyond [`READS_PENDING_MAX`] commands its reply must be expected to fit (R203).
+    /// Nothing can stop such a read later, so beyond [`READS_PENDING_MAX`] commands its reply must be
+    /// expected to fit (R203).
     pub(super) fn admits_read(&self, command: &Command, args: &[&[u8]], count: usize, bytes: usize) -> bool {
         let (c, shards) = (&self.connection, &self.node.shards);
         if c.in_flight.len() + count < READS_PENDING_MAX || is_injected(Bug::ReadWindowIgnoresReplies) {

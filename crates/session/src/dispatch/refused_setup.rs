@@ -1,8 +1,9 @@
 //! Keeps commands from running without the SELECT, MULTI or WATCH that a loading node has refused.
 //!
-//! Redis accepts these commands while it loads, so clients send further ones without checking their replies. This node cannot accept them,
-//! because it does not know the current users yet. Once it has caught up, a write would go to another database, or run outside its
-//! transaction. So the node closes the connection instead. The client then connects again, and repeats its setup.
+//! Redis accepts these commands while it loads, so clients send further ones without checking their replies.
+//! This node cannot accept them, because it does not know the current users yet. Once it has caught up, a
+//! write would go to another database, or run outside its transaction. So the node closes the connection
+//! instead. The client then connects again, and repeats its setup.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -14,11 +15,13 @@ use super::{Dispatch, State, parse_db, runs_while_loading};
 
 /// The most refusals that are remembered for a connection. Beyond them, it is closed.
 const REFUSALS_MAX: usize = 64;
-/// Every request that a node skips has more keys or bytes than this. Its keys are unknown, so any WATCH of such a size repeats it.
+/// Every request that a node skips has more keys or bytes than this. Its keys are unknown, so any WATCH of
+/// such a size repeats it.
 const COMPARED_KEYS_MAX: usize = 1000;
 const COMPARED_BYTES_MAX: usize = 16 << 10;
 
-/// The commands with [`Props::SETS_UP`] that were refused for a temporary reason, and that the client has not repeated or ended.
+/// The commands with [`Props::SETS_UP`] that were refused for a temporary reason, and that the client has not
+/// repeated or ended.
 #[derive(Default)]
 pub(super) struct RefusedSetup(Vec<Setup>);
 
@@ -26,7 +29,8 @@ pub(super) struct RefusedSetup(Vec<Setup>);
 struct Setup {
     name: &'static str,
     control: Control,
-    /// A hash of the keys of WATCH, which adds to the earlier ones. Every other command replaces its earlier effect.
+    /// A hash of the keys of WATCH, which adds to the earlier ones. Every other command replaces its earlier
+    /// effect.
     keys: u64,
 }
 
@@ -38,7 +42,8 @@ impl Setup {
                 && args.iter().map(|arg| arg.len()).sum::<usize>() <= COMPARED_BYTES_MAX
         };
         if command.control == Control::Watch && is_compared() {
-            // Key by key: a WATCH whose keys were discarded must equal its repetition, which is too large to compare.
+            // Key by key: a WATCH whose keys were discarded must equal its repetition, which is too large to
+            // compare.
             for key in &args[1..] {
                 key.hash(&mut keys);
             }
@@ -72,7 +77,8 @@ impl RefusedSetup {
         self.0.iter().any(|setup| setup.control == control)
     }
 
-    /// Whether a command would run differently if the refused ones had run. `is_in_multi` tells whether a transaction is open.
+    /// Whether a command would run differently if the refused ones had run. `is_in_multi` tells whether a
+    /// transaction is open.
     fn affects(&self, command: &Command, args: &[&[u8]], is_in_multi: bool) -> bool {
         let has_only_watches = self.0.iter().all(|setup| setup.control == Control::Watch);
         match command.control {
@@ -119,7 +125,8 @@ impl State {
         decoder.skip()
     }
 
-    /// Closes the connection, without a reply, if a command that has passed all checks depends on a refused one.
+    /// Closes the connection, without a reply, if a command that has passed all checks depends on a refused
+    /// one.
     #[cold]
     pub(super) fn check_refused_setup(
         &mut self,

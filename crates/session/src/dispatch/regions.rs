@@ -1,4 +1,5 @@
-//! Routes the commands of an active-active region: they run here, wait for a change of writers, or go to the home region of their keys.
+//! Routes the commands of an active-active region: they run here, wait for a change of writers, or go to the
+//! home region of their keys.
 
 use quorate_env::Instant;
 use quorate_keyspace::CommandError;
@@ -31,7 +32,8 @@ fn lines(mut encoded: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
 }
 
 impl State {
-    /// Where a command with this scope runs, or `None` if it must wait. After `write-timeout` it runs here, and apply refuses it.
+    /// Where a command with this scope runs, or `None` if it must wait. After `write-timeout` it runs here,
+    /// and apply refuses it.
     fn destination(&mut self, placement: &Placement, scope: Scope) -> Option<Option<RegionId>> {
         // A forwarded command goes on only with a newer table than its sender had, so it cannot circle.
         let may_forward =
@@ -136,7 +138,8 @@ impl State {
         self.forwarding.submit(&self.node, c, (region, placement.table_id()), forwarded, watching);
     }
 
-    /// Registers the keys that a command may read, for client-side caching. The invalidation comes when the change reaches this region.
+    /// Registers the keys that a command may read, for client-side caching. The invalidation comes when the
+    /// change reaches this region.
     fn track_forwarded(&self, command: &Command, args: &[&[u8]]) {
         let c = &self.connection;
         let may_read = command.flags.contains(Flags::READONLY) || command.is_script();
@@ -145,7 +148,8 @@ impl State {
         }
     }
 
-    /// Adds a command to the forwarded ones in flight if it goes to the same region. Any other command waits for them.
+    /// Adds a command to the forwarded ones in flight if it goes to the same region. Any other command waits
+    /// for them.
     pub(super) fn continue_forwarding(&mut self, region: RegionId, args: &[&[u8]]) -> Dispatch {
         let c = self.connection.clone();
         let Some((placement, command)) = self.node.placement().zip(command::resolve(args).ok()) else {

@@ -22,7 +22,8 @@ impl State {
         None
     }
 
-    /// Whether the start of the reply to EXEC may not show that a script has not run. In RESP3 an abort looks like a script's null.
+    /// Whether the start of the reply to EXEC may not show that a script has not run. In RESP3 an abort looks
+    /// like a script's null.
     fn exec_may_hide_refusal(&self) -> bool {
         let c = &self.connection;
         c.watched.get() > 0 && c.protocol.get() == Protocol::Resp3 || self.node.replica.memory_is_short()

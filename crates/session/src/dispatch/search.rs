@@ -1,4 +1,5 @@
-//! Recognizes the transactions and scripts that search. They stay out of the log, because apply never reads an index.
+//! Recognizes the transactions and scripts that search. They stay out of the log, because apply never reads
+//! an index.
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -15,7 +16,8 @@ use crate::commands;
 use crate::search::compound;
 
 pub(super) const SEARCH_WITH_WRITES: CommandError = CommandError::fixed(
-    "ERR a transaction that searches can only read. Nothing was applied: send the search separately, or in a pipeline without MULTI",
+    "ERR a transaction that searches can only read. Nothing was applied: send the search separately, or in a \
+     pipeline without MULTI",
 );
 
 /// The outcome of a read barrier that runs in the background.
@@ -38,7 +40,8 @@ pub(super) fn may_accompany_search(command: &Command, may_write: bool) -> bool {
 }
 
 impl State {
-    /// Whether a script among these requests must be dispatched by itself. `may_be_read_only`: the name or the text of one suggests that.
+    /// Whether a script among these requests must be dispatched by itself. `may_be_read_only`: the name or
+    /// the text of one suggests that.
     pub(super) fn run_may_search(&self, run: &[u8], may_be_read_only: bool) -> bool {
         self.node.replica.with_keyspace(|k| {
             (may_be_read_only || k.expects_searches())
@@ -49,7 +52,8 @@ impl State {
         })
     }
 
-    /// Whether a command is a read-only script that may search. `Err` if the command must wait, or was refused.
+    /// Whether a command is a read-only script that may search. `Err` if the command must wait, or was
+    /// refused.
     #[inline]
     pub(super) fn script_may_search(&mut self, command: &Command, args: &[&[u8]]) -> Result<bool, Dispatch> {
         if !command.is_script() || self.connection.modes.snapshot.borrow().is_some() {
@@ -109,7 +113,8 @@ impl State {
     }
 }
 
-/// Makes the next command wait for `work`, which continues if the client disconnects, because the command counts as in flight.
+/// Makes the next command wait for `work`, which continues if the client disconnects, because the command
+/// counts as in flight.
 fn detached(work: impl Future<Output = ()> + 'static) -> Dispatch {
     let task = spawn_local(work);
     Dispatch::Async(Box::pin(async move { drop(task.await) }))

@@ -11,8 +11,8 @@ use super::{Dispatch, State};
 use crate::connection::replies::is_quick;
 use crate::connection::snapshot::{Snapshot, is_read};
 
-/// The error for a command that would change data, or read the current keys. A transaction may contain only reads, because it is not
-/// written to the log.
+/// The error for a command that would change data, or read the current keys. A transaction may contain only
+/// reads, because it is not written to the log.
 pub(super) fn refusal(command: &Command, args: &[&[u8]], in_multi: bool) -> Option<CommandError> {
     let is_allowed = match command.handler {
         _ if is_read(command, args) => true,

@@ -1,4 +1,5 @@
-//! Keeps cluster clients away from this node while it restarts, if it is the advertised replica of a shard (R138).
+//! Keeps cluster clients away from this node while it restarts, if it is the advertised replica of a shard
+//! (R138).
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ fn setting(node: &Node) -> String {
 
 /// Tells the leader that this node is stopping, and waits until it is no longer advertised.
 ///
-/// It does so if any node is advertised. The leader may have chosen this one in an entry that it has not applied yet, or choose it later.
+/// It does so if any node is advertised. The leader may have chosen this one in an entry that it has not
+/// applied yet, or choose it later.
 pub(crate) async fn withdraw(node: &Node) {
     let id = node.cluster.node_id();
     if node.shards.advertised(0).is_some() && node.cluster.liveness().failures_to_spare() > Some(0) {

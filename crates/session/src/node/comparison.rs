@@ -27,7 +27,10 @@ pub(crate) async fn run(node: Rc<Node>) {
         }
         let diverged = node.replica.consensus().identity().integrity().comparisons().diverged;
         let warning = diverged.first().map(|shard| {
-            format!("the contents of shard {shard} differ between replicas: this node's log says why it is not repaired")
+            format!(
+                "the contents of shard {shard} differ between replicas: this node's log says why it is \
+                     not repaired"
+            )
         });
         node.cluster.set_process_warning(WARNING, warning);
         clock::tick(POLL_INTERVAL).await;

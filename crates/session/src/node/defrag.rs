@@ -1,4 +1,5 @@
-//! Returns freed memory to the system: releases empty pages, and moves values out of pages that are mostly empty.
+//! Returns freed memory to the system: releases empty pages, and moves values out of pages that are mostly
+//! empty.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -87,7 +88,8 @@ impl Node {
 /// Background task.
 pub(crate) async fn run(node: Rc<Node>) {
     let Some(pages) = node.process.pages else { return };
-    // The least waste since the last release and since the last pass. It cannot be recovered, so only its growth counts.
+    // The least waste since the last release and since the last pass. It cannot be recovered, so only its
+    // growth counts.
     let (mut after_release, mut after_pass, mut passed) = (0, 0, Instant::now());
     loop {
         clock::sleep(POLL_INTERVAL).await;

@@ -1,9 +1,10 @@
 //! Makes clients leave a node that has no quorum (R199).
 //!
-//! Raft keeps naming the last leader, and most client libraries look for another node only after a broken connection. A node *lacks the
-//! quorum* of a log if it has got no read index for longer than an election takes. That covers a leader or follower that is cut off, and a
-//! region without its lease. The node then names no primary, and closes each connection whose commands have failed, after their replies.
-//! After `write-timeout` it is *isolated*, and also closes the connections that would wait silently.
+//! Raft keeps naming the last leader, and most client libraries look for another node only after a broken
+//! connection. A node *lacks the quorum* of a log if it has got no read index for longer than an election
+//! takes. That covers a leader or follower that is cut off, and a region without its lease. The node then
+//! names no primary, and closes each connection whose commands have failed, after their replies. After
+//! `write-timeout` it is *isolated*, and also closes the connections that would wait silently.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -24,23 +25,25 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// In units of `election-timeout-max`: the leader lease, an election, and two split votes.
 const ELECTION_TIMEOUTS: u32 = 4;
 
-/// For each log, since when the node waits for a read index, and how long it has run since then. A stall of the process does not count,
-/// because it says nothing about the other nodes.
+/// For each log, since when the node waits for a read index, and how long it has run since then. A stall of
+/// the process does not count, because it says nothing about the other nodes.
 #[derive(Default)]
 pub(crate) struct QuorumWaits(RefCell<Vec<(Option<Instant>, Duration)>>);
 
 /// Why a connection is about to be closed.
 #[derive(Clone, Copy)]
 pub(crate) enum Disconnect {
-    /// It stays if the log has its quorum again when the commands in flight have their replies. The applied index shows that too, because a
-    /// write may commit before the next read index arrives.
+    /// It stays if the log has its quorum again when the commands in flight have their replies. The applied
+    /// index shows that too, because a write may commit before the next read index arrives.
     Pending { log: usize, applied: u64 },
-    /// The commands that have already arrived are refused. None may run, because a MULTI or SELECT before it may have been refused.
+    /// The commands that have already arrived are refused. None may run, because a MULTI or SELECT before it
+    /// may have been refused.
     Decided,
 }
 
 impl Node {
-    /// How long this node has been waiting for a sign of a log's quorum. May be called during apply, like the next two methods.
+    /// How long this node has been waiting for a sign of a log's quorum. May be called during apply, like the
+    /// next two methods.
     pub(super) fn quorum_wait(&self, log: usize) -> Duration {
         let current = self.shards.all().get(log).and_then(|log| log.consensus().unconfirmed_since());
         let waits = self.quorum_waits.0.borrow();
@@ -57,8 +60,9 @@ impl Node {
         self.lacks_quorum(0) && self.quorum_wait(0) >= self.config.write_timeout()
     }
 
-    /// Where an isolated node redirects the clients of a log, because some read the slot map again only after MOVED. If there is a majority,
-    /// it is among the voters that this node cannot reach. They take turns, because some may have failed.
+    /// Where an isolated node redirects the clients of a log, because some read the slot map again only after
+    /// MOVED. If there is a majority, it is among the voters that this node cannot reach. They take turns,
+    /// because some may have failed.
     pub(super) fn redirect_when_isolated(&self, log: usize) -> Option<NodeId> {
         if !(self.is_isolated() && self.lacks_quorum(log) && self.config.quorum_loss_disconnect()) {
             return None;
@@ -69,7 +73,8 @@ impl Node {
         Some(voters[(self.quorum_wait(0).as_secs() as usize).checked_rem(voters.len())?])
     }
 
-    /// Whether a connection is to be closed for lack of a quorum. That is decided only while it has no command in flight.
+    /// Whether a connection is to be closed for lack of a quorum. That is decided only while it has no
+    /// command in flight.
     pub(crate) fn decide_disconnect(&self, c: &Connection) -> bool {
         if !c.in_flight.is_empty() {
             return false;
@@ -92,7 +97,8 @@ impl Node {
         }
     }
 
-    /// Keeps messages flowing past stalled logs (R41). A node without any quorum keeps its READONLY reads instead.
+    /// Keeps messages flowing past stalled logs (R41). A node without any quorum keeps its READONLY reads
+    /// instead.
     fn skip_stalled_logs(&self) {
         let logs = self.shards.all();
         let has_quorum = self.shards.is_multi_shard() && (0..logs.len()).any(|log| !self.lacks_quorum(log));
@@ -132,7 +138,8 @@ impl Node {
             // Without a reply, a library would resend the writes that precede it in a pipeline.
             c.unblock(self.replica_of(c), UnblockReason::Error);
         }
-        // With the quorum of log 0 the node still serves other keys. Only a cluster client may be here just for those of this log.
+        // With the quorum of log 0 the node still serves other keys. Only a cluster client may be here just
+        // for those of this log.
         let is_member =
             || self.shards.all()[log].consensus().view().members.contains_key(&self.cluster.node_id());
         let leaves = match c.in_flight.len() {

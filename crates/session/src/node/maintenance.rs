@@ -1,4 +1,5 @@
-//! Maintenance notifications: pushes that announce planned events to clients that sent CLIENT MAINT_NOTIFICATIONS.
+//! Maintenance notifications: pushes that announce planned events to clients that sent CLIENT
+//! MAINT_NOTIFICATIONS.
 //!
 //! | push | when | what libraries do |
 //! |---|---|---|
@@ -19,14 +20,15 @@ use super::call::Call;
 use super::tls_address::tls_address_of;
 use crate::connection::Connection;
 
-/// The replicated setting that records that a client has ever opted in. Without it, a leadership transfer writes no announcement to the
-/// log.
+/// The replicated setting that records that a client has ever opted in. Without it, a leadership transfer
+/// writes no announcement to the log.
 const WANTED: &str = "maintenance.wanted";
-/// The replicated setting that marks a leadership transfer in progress. Its value is a deadline in Unix milliseconds, because the
-/// announcing node may fail.
+/// The replicated setting that marks a leadership transfer in progress. Its value is a deadline in Unix
+/// milliseconds, because the announcing node may fail.
 const FAILING_OVER: &str = "maintenance.failover";
 const FAILOVER_SECONDS: u64 = 20;
-/// A leadership transfer waits at most this long for its announcement, because the transfer may be what repairs the cluster.
+/// A leadership transfer waits at most this long for its announcement, because the transfer may be what
+/// repairs the cluster.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time for followers to learn of a commit, and the interval for checking whether clients have left.
 const SHORT_PAUSE: Duration = Duration::from_millis(20);
@@ -35,7 +37,8 @@ const SHORT_PAUSE: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Notices {
     pub(crate) is_on: bool,
-    /// Whether MOVING includes an address. Otherwise the client reconnects to its configured address, typically a load balancer.
+    /// Whether MOVING includes an address. Otherwise the client reconnects to its configured address,
+    /// typically a load balancer.
     pub(crate) wants_address: bool,
     pub(crate) knows_of_failover: bool,
     /// The sequence number of the last MOVING sent.
@@ -47,10 +50,11 @@ pub(crate) struct Notices {
 pub(crate) struct Maintenance {
     pub(crate) has_listeners: Cell<bool>,
 
-    /// The value of [`FAILING_OVER`], which is also the sequence number of its pushes; 0 if no transfer is in progress.
+    /// The value of [`FAILING_OVER`], which is also the sequence number of its pushes; 0 if no transfer is in
+    /// progress.
     failover: Cell<u64>,
-    /// When this node started to send clients away, or 0. It is also the sequence number of MOVING, by which connection pools ignore
-    /// duplicates.
+    /// When this node started to send clients away, or 0. It is also the sequence number of MOVING, by which
+    /// connection pools ignore duplicates.
     pub(crate) moving: Cell<u64>,
     is_stopping: Cell<bool>,
 }
@@ -81,8 +85,8 @@ pub(crate) fn chain_settings_callback(first: OnMetadata, node: Rc<OnceCell<Weak<
     })
 }
 
-/// Announces the start or the end of a leadership transfer, if the state has changed. Libraries count these pushes, so they must come in
-/// pairs.
+/// Announces the start or the end of a leadership transfer, if the state has changed. Libraries count these
+/// pushes, so they must come in pairs.
 fn notify_failover(node: &Node, until_ms: u64) {
     let number = if until_ms > 0 && until_ms > node.now_ms() { until_ms } else { 0 };
     let before = node.maintenance.failover.replace(number);
@@ -128,7 +132,8 @@ pub(crate) async fn transfer_leadership(node: &Node) {
     if leads { announced(node, work).await } else { work.await }
 }
 
-/// The first step of a clean shutdown: waits for `shutdown-drain`, and up to `moving-notice` for the clients that were sent MOVING.
+/// The first step of a clean shutdown: waits for `shutdown-drain`, and up to `moving-notice` for the clients
+/// that were sent MOVING.
 pub(crate) async fn drain_clients(node: &Node) {
     node.maintenance.is_stopping.set(true);
     let drain = node.config.shutdown_drain();
@@ -148,7 +153,8 @@ pub(crate) async fn drain_clients(node: &Node) {
     }
 }
 
-/// Sends the notifications that are due. Called at least once per second. Returns whether clients that should move are still connected.
+/// Sends the notifications that are due. Called at least once per second. Returns whether clients that should
+/// move are still connected.
 pub(crate) fn send_due_notices(node: &Node) -> bool {
     let (state, me, seconds) =
         (&node.maintenance, node.cluster.node_id(), node.config.moving_notice().as_secs());
@@ -162,7 +168,8 @@ pub(crate) fn send_due_notices(node: &Node) -> bool {
     }
     let Some(addresses) = successor(node) else { return false };
     let (moving, mut any) = (state.moving.get(), false);
-    // After MOVING, node-redis silently loses subscriptions and watches. It handles both after a broken connection.
+    // After MOVING, node-redis silently loses subscriptions and watches. It handles both after a broken
+    // connection.
     for c in listeners(node).filter(|c| c.subscriptions.borrow().is_empty()) {
         let (notices, address) =
             (c.modes.notices.get(), addresses[usize::from(c.peer.is_tls.get())].as_deref());
@@ -178,8 +185,8 @@ pub(crate) fn send_due_notices(node: &Node) -> bool {
     any
 }
 
-/// The plain and TLS addresses for MOVING: the next serving member, in this region and zone if possible. All clients get the same one, because a
-/// connection pool moves as a whole.
+/// The plain and TLS addresses for MOVING: the next serving member, in this region and zone if possible. All
+/// clients get the same one, because a connection pool moves as a whole.
 fn successor(node: &Node) -> Option<[Option<String>; 2]> {
     let (liveness, me) = (node.cluster.liveness(), node.cluster.node_id());
     let own = &liveness.members.get(&me)?.member;

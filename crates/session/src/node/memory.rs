@@ -1,4 +1,5 @@
-//! Memory accounting for `maxmemory`, which the leader enforces, and for `maxmemory-clients`, which each node enforces on its own clients.
+//! Memory accounting for `maxmemory`, which the leader enforces, and for `maxmemory-clients`, which each node
+//! enforces on its own clients.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -19,13 +20,16 @@ use crate::search::indexer::{margin_bytes, memory_limit};
 const CONNECTION_BYTES: usize = 4 << 10;
 /// A connection's memory use is updated when it has changed by this much, and once per second.
 const STEP_BYTES: usize = 4 << 10;
-/// The buffers of a few large requests, and the freed pages that the allocator keeps, take about this much on a host of any size.
+/// The buffers of a few large requests, and the freed pages that the allocator keeps, take about this much on
+/// a host of any size.
 const HOST_RESERVE_BYTES_MIN: u64 = 256 << 20;
-/// The part of the reserve that buffers leave too. The program and the freed pages are resident, but not counted as in use.
+/// The part of the reserve that buffers leave too. The program and the freed pages are resident, but not
+/// counted as in use.
 const UNCOUNTED_BYTES_MAX: u64 = 128 << 20;
 
-/// The bytes in use that do not count towards `maxmemory`, because eviction would not free them: the queues to other nodes and to the disk,
-/// the log's memory, and `startup`. Excluding the last makes a small limit apply to the data. Client buffers count, as in Redis.
+/// The bytes in use that do not count towards `maxmemory`, because eviction would not free them: the queues
+/// to other nodes and to the disk, the log's memory, and `startup`. Excluding the last makes a small limit
+/// apply to the data. Client buffers count, as in Redis.
 pub(crate) fn not_counted(startup: u64, budget: &Budget, consensus: &Consensus) -> u64 {
     let parts = [MemoryUse::Commands, MemoryUse::Bus, MemoryUse::Apply, MemoryUse::Snapshots];
     let queued: usize = parts.into_iter().map(|part| budget.used_by(part)).sum();
@@ -33,8 +37,8 @@ pub(crate) fn not_counted(startup: u64, budget: &Budget, consensus: &Consensus) 
     startup + queued as u64 + log.bytes_cached + log.bytes_indexed + log.bytes_pending
 }
 
-/// Lowers a `maxmemory` that is slightly too high for the host, so that eviction starts before the host is full. A much smaller host is
-/// more likely a wrong setting, which must not evict most keys.
+/// Lowers a `maxmemory` that is slightly too high for the host, so that eviction starts before the host is
+/// full. A much smaller host is more likely a wrong setting, which must not evict most keys.
 fn limit_within_host(maxmemory: u64, host: u64, startup: u64, consensus: &Consensus) -> u64 {
     let log = consensus.log().stats();
     let room = host
@@ -66,7 +70,8 @@ pub(crate) fn memory_probe(
             }
             _ => limit,
         };
-        // Writes can outrun the indexes. The estimate is rough, so it counts only where a rebuild might no longer fit.
+        // Writes can outrun the indexes. The estimate is rough, so it counts only where a rebuild might no
+        // longer fit.
         let in_use = in_use + index_growth.get().saturating_sub(margin_bytes(limit) / 2);
         let used = if in_use > limit {
             let of_search = graphs.retained_bytes() + search.bytes() as u64;
@@ -79,7 +84,8 @@ pub(crate) fn memory_probe(
     })
 }
 
-/// The memory of the host that data may not take. An operator who has set `maxmemory` has chosen a reserve, so the node enforces less.
+/// The memory of the host that data may not take. An operator who has set `maxmemory` has chosen a reserve,
+/// so the node enforces less.
 fn host_reserve(host: u64, maxmemory: u64) -> u64 {
     if maxmemory > 0 { host / 20 } else { HOST_RESERVE_BYTES_MIN.clamp(host / 10, host / 4) }
 }
@@ -106,8 +112,8 @@ impl Node {
         host_memory(&self.config, self.process.host_memory)
     }
 
-    /// The limit that this node's memory use should stay below, or 0 without one. Where `maxmemory` does not apply, that is the limit at
-    /// which search indexes stop growing.
+    /// The limit that this node's memory use should stay below, or 0 without one. Where `maxmemory` does not
+    /// apply, that is the limit at which search indexes stop growing.
     pub(crate) fn own_memory_limit(&self) -> u64 {
         match self.config.is_exempt_from_maxmemory() {
             true => Some(memory_limit(self)).filter(|limit| *limit < u64::MAX).unwrap_or(0),
@@ -115,13 +121,14 @@ impl Node {
         }
     }
 
-    /// Warns of a reader that is nearly full. No write is refused for its sake, so only the operator can make room.
+    /// Warns of a reader that is nearly full. No write is refused for its sake, so only the operator can make
+    /// room.
     pub(crate) fn full_reader_warning(&self) -> Option<String> {
         let (used, limit) = self.memory_use();
         (self.config.is_exempt_from_maxmemory() && limit > 0 && used > limit / 10 * 9).then(|| {
             format!(
-                "this reader stores all shards, and uses {} MB of the {} MB at which its search indexes stop growing: \
-                 give it more memory, or delete keys",
+                "this reader stores all shards, and uses {} MB of the {} MB at which its search indexes stop \
+                 growing: give it more memory, or delete keys",
                 used >> 20,
                 limit >> 20
             )

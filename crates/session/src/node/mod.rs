@@ -135,7 +135,8 @@ pub struct Node {
     pub(crate) search: Search,
 }
 
-/// Process-level measurements and services. The server binary provides them, and a simulation uses the defaults.
+/// Process-level measurements and services. The server binary provides them, and a simulation uses the
+/// defaults.
 pub struct Process {
     /// What INFO says about the binary and its host.
     pub program: Program,
@@ -268,10 +269,11 @@ pub(crate) struct Counters {
 
 /// The buffers of a client are freed after it has been idle for this long.
 const FREE_BUFFERS_AFTER: Duration = Duration::from_secs(2);
-/// A client ID is the 16-bit node ID followed by a counter of this many bits. IDs are thus unique in the cluster, and below 2^53 for
-/// libraries that store numbers as doubles.
+/// A client ID is the 16-bit node ID followed by a counter of this many bits. IDs are thus unique in the
+/// cluster, and below 2^53 for libraries that store numbers as doubles.
 const CLIENT_COUNTER_BITS: u32 = 37;
-/// Each restart of a node offsets the counter by this much, so that the IDs of the previous run are not reused soon.
+/// Each restart of a node offsets the counter by this much, so that the IDs of the previous run are not
+/// reused soon.
 const CLIENTS_PER_START: u64 = 1 << 20;
 
 /// Truncates a number to the counter bits of a client ID.
@@ -461,8 +463,8 @@ impl Node {
         self.view_of_shard(0, connection.peer.is_tls.get())
     }
 
-    /// Like [`Self::view_for`], for any shard. Witnesses are hidden from clients, and so is the standby region outside of it.
-    /// Without a quorum there is no leader (R199).
+    /// Like [`Self::view_for`], for any shard. Witnesses are hidden from clients, and so is the standby
+    /// region outside of it. Without a quorum there is no leader (R199).
     pub(crate) fn view_of_shard(&self, shard: usize, is_tls: bool) -> RaftView {
         let mut view =
             if shard == 0 { self.cluster.view() } else { self.shards.opened()[shard].consensus().view() };
@@ -496,7 +498,8 @@ impl Node {
         })
     }
 
-    /// Whether a member is in the standby region and this node is not. Clients of this node should not read from it.
+    /// Whether a member is in the standby region and this node is not. Clients of this node should not read
+    /// from it.
     pub(crate) fn is_in_distant_standby(&self, view: &RaftView, id: NodeId) -> bool {
         view.is_standby(id) && !view.is_standby(self.cluster.node_id()) && view.leader != Some(id)
     }
@@ -564,7 +567,8 @@ impl Node {
         self.stats_baseline.set(self.totals());
     }
 
-    /// Excludes the expirations and evictions of log replay from the counters. They were counted in an earlier run.
+    /// Excludes the expirations and evictions of log replay from the counters. They were counted in an
+    /// earlier run.
     pub(crate) fn forget_replay(&self) {
         self.counters.keys_loaded.set(self.shards.sum(|shard| shard.with_keyspace(|k| k.keys()) as u64));
         let usage = self.totals().usage;
@@ -613,7 +617,8 @@ impl Node {
         if open || connection.is_trusted() { limits } else { limits.unauthenticated() }
     }
 
-    /// Runs once per second: frees idle buffers, and closes connections that exceed `timeout` or their output buffer limits.
+    /// Runs once per second: frees idle buffers, and closes connections that exceed `timeout` or their output
+    /// buffer limits.
     pub(crate) fn clients_cron(&self) {
         self.tracking.limit_keys(self.config.tracking_table_max_keys());
         let silence = self.config.timeout();
@@ -694,8 +699,8 @@ impl Node {
         self.known_users().is_none_or(|users| !users.allows_anonymous())
     }
 
-    /// Handles a change of the ACL. Disconnects the clients whose user was deleted or may no longer use one of their channels. Other
-    /// permissions are checked with each command.
+    /// Handles a change of the ACL. Disconnects the clients whose user was deleted or may no longer use one
+    /// of their channels. Other permissions are checked with each command.
     ///
     /// Called during apply, so it must not borrow the replica.
     pub(crate) fn users_changed(&self, before: &Acl, now: &Acl) {
@@ -705,7 +710,8 @@ impl Node {
                 continue;
             }
             let number = connection.auth.user.get();
-            // A cluster that becomes a region takes over the users of the primary region, whose numbers stand for other names.
+            // A cluster that becomes a region takes over the users of the primary region, whose numbers stand
+            // for other names.
             let user =
                 now.by_number(number).filter(|user| *user.name() == *connection.auth.user_name.borrow());
             let is_same = |user| before.by_number(number).is_some_and(|old: &Arc<_>| Arc::ptr_eq(old, user));
@@ -734,8 +740,8 @@ impl Node {
 
     /// The log index of each shard that a replica must reach to have all writes of a connection (R41).
     ///
-    /// With several shards these are this node's applied indexes. They cover the acknowledged writes, and the locks of transactions that
-    /// participants have yet to commit.
+    /// With several shards these are this node's applied indexes. They cover the acknowledged writes, and the
+    /// locks of transactions that participants have yet to commit.
     pub(crate) fn written_by(&self, connection: &Connection) -> Vec<u64> {
         match (connection.position.written.get(), self.shards.all()) {
             (0, _) => vec![0],
@@ -759,13 +765,14 @@ impl Node {
         self.config.databases()
     }
 
-    /// Whether this node leads shard 0, as far as it knows. Must not be called during apply, unlike [`Self::is_called_master`].
+    /// Whether this node leads shard 0, as far as it knows. Must not be called during apply, unlike
+    /// [`Self::is_called_master`].
     pub(crate) fn leads(&self) -> bool {
         self.replica.leads()
     }
 
-    /// Whether this node reports its role as master to a client. It always does to a proxy's client, which has no other address to try. May
-    /// be called during apply.
+    /// Whether this node reports its role as master to a client. It always does to a proxy's client, which
+    /// has no other address to try. May be called during apply.
     pub(crate) fn is_called_master(&self, by: &Connection) -> bool {
         if self.is_cluster_mode(by) {
             return self.topology(false).is_primary();
@@ -803,7 +810,8 @@ impl Node {
         self.resumed.notify_waiters();
     }
 
-    /// Whether CLIENT PAUSE holds a command back. `is_write` is called only if the pause is limited to writes.
+    /// Whether CLIENT PAUSE holds a command back. `is_write` is called only if the pause is limited to
+    /// writes.
     pub(crate) fn is_paused(&self, is_write: impl FnOnce() -> bool) -> bool {
         let Some(pause) = self.pause.get() else { return false };
         if Instant::now() >= pause.until {
@@ -839,12 +847,13 @@ pub(crate) fn protected_mode_error(node: &Node, is_local: bool) -> Option<&'stat
     }
     match node.known_users() {
         None => Some(
-            "-LOADING this node has not caught up with the cluster since it was started, and does not know yet whether there is \
-             a password: until then it takes only clients of its own machine\r\n",
+            "-LOADING this node has not caught up with the cluster since it was started, and does not know \
+             yet whether there is a password: until then it takes only clients of its own machine\r\n",
         ),
         Some(users) => users.allows_anonymous().then_some(
-            "-DENIED this node is in protected mode: it has no password and takes only clients of its own machine. Set one \
-             with CONFIG SET requirepass, or switch protected-mode off if the network is trusted\r\n",
+            "-DENIED this node is in protected mode: it has no password and takes only clients of its own \
+             machine. Set one with CONFIG SET requirepass, or switch protected-mode off if the network is \
+             trusted\r\n",
         ),
     }
 }

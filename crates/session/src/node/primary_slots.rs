@@ -1,7 +1,8 @@
 //! The slots whose reads stay linearizable after READONLY (R138).
 //!
-//! Some cluster clients send READONLY to primaries too, and change nodes only after an error. A node that is no longer the primary would
-//! give them stale data. Each READONLY connection therefore collects the slots whose primary its node has been since that command.
+//! Some cluster clients send READONLY to primaries too, and change nodes only after an error. A node that is
+//! no longer the primary would give them stale data. Each READONLY connection therefore collects the slots
+//! whose primary its node has been since that command.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -60,7 +61,8 @@ impl Node {
         }
     }
 
-    /// Follows changes of the leaders, the advertised replicas and the slot map. Must not be called during apply.
+    /// Follows changes of the leaders, the advertised replicas and the slot map. Must not be called during
+    /// apply.
     pub(crate) fn update_primary_slots(&self) {
         let (me, shards) = (self.cluster.node_id(), &self.shards);
         let is_own = |shard| match shards.advertised(shard) {

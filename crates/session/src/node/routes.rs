@@ -81,7 +81,8 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// The slot of a command and the addresses of its shard's leader, if the command should be redirected there.
+    /// The slot of a command and the addresses of its shard's leader, if the command should be redirected
+    /// there.
     pub(crate) fn redirect(&self, command: &Command, args: &[&[u8]]) -> Option<(u16, &[String; 2])> {
         let slot = command.slot(args)?;
         let shard = self.slot_map.owner(slot);

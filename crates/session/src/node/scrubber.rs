@@ -14,7 +14,8 @@ const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The topic of the node's warning.
 const WARNING: &str = "damaged file";
 
-/// Scrubs once per `scrub-interval`, and whenever a read has met damage. In between, it only checks that no file is missing (R193).
+/// Scrubs once per `scrub-interval`, and whenever a read has met damage. In between, it only checks that no
+/// file is missing (R193).
 pub(crate) async fn run(node: Rc<Node>) {
     let integrity = node.replica.consensus().identity().integrity().clone();
     // Startup has verified all files.

@@ -1,8 +1,9 @@
 //! Keeps the standby region in the slot maps of its own cluster clients.
 //!
-//! The primary region hides the standby, so that its clients do not read over the distant link. But a client of the standby also asks the
-//! primary for the slot map, and many libraries forget the nodes that a map omits. They would know no live node after a takeover. Standby
-//! nodes therefore record the IP addresses of their cluster clients in the replicated settings, and all nodes list the standby to those.
+//! The primary region hides the standby, so that its clients do not read over the distant link. But a client
+//! of the standby also asks the primary for the slot map, and many libraries forget the nodes that a map
+//! omits. They would know no live node after a takeover. Standby nodes therefore record the IP addresses of
+//! their cluster clients in the replicated settings, and all nodes list the standby to those.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -16,7 +17,8 @@ use super::Node;
 use crate::connection::Connection;
 use crate::settings::initial::write;
 
-/// The setting `standby-client.IP` has the Unix time of the record in milliseconds, a space, and the client's region.
+/// The setting `standby-client.IP` has the Unix time of the record in milliseconds, a space, and the client's
+/// region.
 const PREFIX: &str = "standby-client.";
 /// The most addresses that are recorded. The oldest are dropped.
 const ADDRESSES_MAX: usize = 1000;
@@ -102,7 +104,8 @@ pub(crate) fn chain_settings_callback(first: OnMetadata, node: Rc<OnceCell<Weak<
     })
 }
 
-/// Background task: writes new addresses to the log. If that fails, the client's next request for the slot map repeats it.
+/// Background task: writes new addresses to the log. If that fails, the client's next request for the slot
+/// map repeats it.
 pub(crate) async fn record(node: Rc<Node>) {
     let clients = &node.standby_clients;
     node.replica.with_keyspace(|k| clients.load(k.metadata()));

@@ -1,8 +1,9 @@
 //! The primaries and replicas that cluster clients see.
 //!
-//! Every node serves every key, and a node can be the primary of one shard and a follower in others. In Redis Cluster a node has one role,
-//! and client libraries keep only one for each address. A connection with redirects therefore sees *groups*: each primary with the slots of
-//! all its shards, and each other node as a replica of one primary.
+//! Every node serves every key, and a node can be the primary of one shard and a follower in others. In Redis
+//! Cluster a node has one role, and client libraries keep only one for each address. A connection with
+//! redirects therefore sees *groups*: each primary with the slots of all its shards, and each other node as a
+//! replica of one primary.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -38,7 +39,8 @@ impl Node {
         (self.config.redirect() || self.config.cluster_enabled()) && !self.config.announces_standalone()
     }
 
-    /// Whether a connection sees this node as one standalone primary. A client that gets redirects needs the slot map, so it does not.
+    /// Whether a connection sees this node as one standalone primary. A client that gets redirects needs the
+    /// slot map, so it does not.
     pub(crate) fn looks_standalone(&self, connection: &Connection) -> bool {
         self.config.announces_standalone() && !connection.modes.redirects.get()
     }
@@ -50,8 +52,9 @@ impl Node {
 
     /// The current topology, with TLS addresses if `is_tls`. May be called during apply.
     ///
-    /// During an election this node reports itself as the primary: it accepts every command, and some clients cache an incomplete slot map
-    /// forever. Without a majority it does not, so that clients ask another node.
+    /// During an election this node reports itself as the primary: it accepts every command, and some clients
+    /// cache an incomplete slot map forever. Without a majority it does not, so that clients ask another
+    /// node.
     pub(crate) fn topology(&self, is_tls: bool) -> Topology {
         let (me, slot_map) = (self.cluster.node_id(), self.shards.visible_slot_map());
         let has_majority = self.cluster.liveness().failures_to_spare().is_some();
@@ -60,7 +63,8 @@ impl Node {
         for (shard, slots) in slot_map.slots().into_iter().enumerate() {
             let log = logs.as_ref().map_or(0, |logs| logs.get(shard).copied().unwrap_or(shard));
             let view = self.view_of_shard(log, is_tls);
-            // The failure detector may be faster. A slot map with this node as the primary would then omit the majority.
+            // The failure detector may be faster. A slot map with this node as the primary would then omit
+            // the majority.
             let is_lost = self.lacks_quorum(log) || !has_majority && !self.quorum_wait(log).is_zero();
             let is_candidate = |id: &NodeId| has_majority && !is_lost && view.members.contains_key(id);
             let primary =
@@ -92,7 +96,8 @@ impl Topology {
         owners.all(|(number, shard)| shard.view.leader.is_some() && !self.stand_in.has_shard(number))
     }
 
-    /// The primary of each node's group. A replica joins the smallest group, if possible one whose data it hosts.
+    /// The primary of each node's group. A replica joins the smallest group, if possible one whose data it
+    /// hosts.
     fn primaries(&self) -> BTreeMap<NodeId, NodeId> {
         let mut primaries: BTreeMap<_, _> = self.served().map(|(primary, _)| (primary, primary)).collect();
         for id in self.view.members.keys() {
@@ -137,7 +142,8 @@ impl Topology {
     /// The shards of this node's group. `None` stands for all shards.
     pub(crate) fn own_shards(&self) -> Option<ShardFilter> {
         let primary = *self.primaries().get(&self.me)?;
-        // A shard without slots may still have keys, by a range rule or during a migration. They count where slot 0 does.
+        // A shard without slots may still have keys, by a range rule or during a migration. They count where
+        // slot 0 does.
         let is_own = |shard: usize| {
             let listed = if self.shards[shard].slots.is_empty() { self.slot_map.owner(0) } else { shard };
             self.shards[listed].view.leader == Some(primary)

@@ -38,7 +38,8 @@ impl ConnectionTask {
         Self { stream, session, from_session, keyspace, stats, is_recalled: false, slow_read: None }
     }
 
-    /// Serves the connection, and returns it to its session. If the session has ended, the connection is closed.
+    /// Serves the connection, and returns it to its session. If the session has ended, the connection is
+    /// closed.
     pub(super) async fn run(mut self, mut buffers: Box<Buffers>) {
         // If this fails, the main thread keeps delivering the socket's readiness events.
         let _ = self.stream.reregister();
@@ -62,7 +63,8 @@ impl ConnectionTask {
         let _ = self.session.send(ToSession::Returned(Box::new(returned)));
     }
 
-    /// Writes the output, and waits for the next run. Like the methods below, it returns false if the connection must return.
+    /// Writes the output, and waits for the next run. Like the methods below, it returns false if the
+    /// connection must return.
     async fn next_run(&mut self, buffers: &mut Buffers) -> io::Result<bool> {
         if !self.flush(&mut buffers.output).await? || self.is_recalled {
             return Ok(false);
@@ -131,7 +133,8 @@ impl ConnectionTask {
         }
     }
 
-    /// Writes the output without waiting. Only a session can wait for a client that does not read, within its output limits.
+    /// Writes the output without waiting. Only a session can wait for a client that does not read, within its
+    /// output limits.
     async fn flush(&mut self, output: &mut Vec<u8>) -> io::Result<bool> {
         let is_flushed = poll_fn(|cx| {
             while !output.is_empty() {

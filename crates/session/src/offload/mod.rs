@@ -1,13 +1,15 @@
 //! Serves a connection on an I/O thread.
 //!
-//! The I/O thread owns the socket. It parses a [run of simple commands](crate::dispatch::fast_path), and sends it to the session, which
-//! stays on the main thread. The session checks the state of the node, and answers:
+//! The I/O thread owns the socket. It parses a [run of simple commands](crate::dispatch::fast_path), and
+//! sends it to the session, which stays on the main thread. The session checks the state of the node, and
+//! answers:
 //!
 //! - for writes, with their replies;
 //! - for reads, with a [`Permit`] once the read index is applied. The I/O thread then executes them.
 //!
-//! In every other case the connection returns to the main thread with its unexecuted input, so all errors and special cases have one
-//! implementation. This file is the session's side. `connection_task` is the I/O thread's side, and `reads` executes the reads.
+//! In every other case the connection returns to the main thread with its unexecuted input, so all errors and
+//! special cases have one implementation. This file is the session's side. `connection_task` is the I/O
+//! thread's side, and `reads` executes the reads.
 
 mod connection_task;
 mod reads;
@@ -29,7 +31,8 @@ use crate::dispatch::fast_path::{Kind, Rules, Run};
 use connection_task::ConnectionTask;
 use reads::{Permit, SlowRead};
 
-/// A connection returns if it has sent no run for one or two of these intervals. It is then idle, or its last run is stuck.
+/// A connection returns if it has sent no run for one or two of these intervals. It is then idle, or its last
+/// run is stuck.
 const QUIET_INTERVAL: Duration = Duration::from_millis(100);
 /// The most output that an I/O thread holds for a connection. It is not charged to the memory budget.
 const OUTPUT_BYTES_MAX: usize = 512 << 10;
@@ -95,7 +98,8 @@ impl Waiting {
     }
 }
 
-/// The I/O thread that an idle connection should move to, if any, with the rules to start with. `streak` is as in [`IoThreads`].
+/// The I/O thread that an idle connection should move to, if any, with the rules to start with. `streak` is
+/// as in [`IoThreads`].
 pub(crate) fn destination(state: &State, decoder: &Decoder, streak: u32) -> Option<(usize, Rules)> {
     let (threads, c) = (state.node.process.io_threads.as_ref()?, &state.connection);
     let is_idle = c.in_flight.is_empty()
@@ -122,7 +126,8 @@ fn rules_of(state: &State) -> Option<Rules> {
     state.fast_path_rules().filter(|_| !is_special)
 }
 
-/// Serves an idle connection on an I/O thread until it returns. It may then have input, output and writes in flight.
+/// Serves an idle connection on an I/O thread until it returns. It may then have input, output and writes in
+/// flight.
 pub(crate) async fn serve(
     state: &State,
     (thread, rules): (usize, Rules),
@@ -232,7 +237,8 @@ impl Offloaded<'_> {
         node.replica.after_read_index(count as u64, Box::new(answer));
     }
 
-    /// Passes on the replies to a run of writes, or recalls the connection for anything else that has woken its session.
+    /// Passes on the replies to a run of writes, or recalls the connection for anything else that has woken
+    /// its session.
     fn on_wake(&mut self) {
         let c = &self.state.connection;
         let output = c.output.bytes();

@@ -16,8 +16,8 @@ use crate::connection::Connection;
 use crate::node::Node;
 use crate::node::call::Call;
 
-/// The cache lease outlasts an HTTP request, and other nodes wait longer than the lease. If the fetching node fails, another one takes
-/// over.
+/// The cache lease outlasts an HTTP request, and other nodes wait longer than the lease. If the fetching node
+/// fails, another one takes over.
 const LEASE_MS: &str = "8000";
 const WAIT_MS: &str = "9000";
 /// After a failed fetch, no node requests that key again for this long.
@@ -26,7 +26,8 @@ const RETRY_DELAY_MS: &str = "1000";
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent fetches of one MGET.
 const MGET_FETCHES_MAX: usize = 64;
-/// How many times a command reads its keys. The first fetch may have started before the command, and the last read needs no fetch.
+/// How many times a command reads its keys. The first fetch may have started before the command, and the last
+/// read needs no fetch.
 const TRIES: usize = 4;
 
 const KEY_KEEPS_VANISHING: CommandError =
@@ -56,10 +57,12 @@ impl Fetch {
 /// The fetched value, or `None` if the origin has none.
 type Fetched = Option<Rc<Vec<u8>>>;
 
-/// A log index and a value that is at least that recent: from the origin, or from another client that filled the key.
+/// A log index and a value that is at least that recent: from the origin, or from another client that filled
+/// the key.
 type Outcome = Result<(u64, Fetched), CommandError>;
 
-/// Executes GET or MGET. After a fetch the keys are read again, so that client-side caching tracks the values.
+/// Executes GET or MGET. After a fetch the keys are read again, so that client-side caching tracks the
+/// values.
 pub(super) async fn read(
     node: &Rc<Node>,
     connection: &Rc<Connection>,
@@ -108,7 +111,8 @@ pub(super) async fn read(
     Err(KEY_KEEPS_VANISHING)
 }
 
-/// With several shards, the sum of the applied indexes. It replaces the log index, because entries of different shards have no order.
+/// With several shards, the sum of the applied indexes. It replaces the log index, because entries of
+/// different shards have no order.
 fn applied(node: &Node) -> Option<u64> {
     node.shards.is_multi_shard().then(|| node.shards.sum(|shard| shard.with_keyspace(|k| k.index())))
 }
@@ -151,7 +155,8 @@ fn with_fetched(
     out
 }
 
-/// Starts a fetch, or joins the one in progress. It continues if its client disconnects, because other clients may be waiting.
+/// Starts a fetch, or joins the one in progress. It continues if its client disconnects, because other
+/// clients may be waiting.
 fn start_fetch(node: &Rc<Node>, origins: &Rc<Origins>, key: &[u8]) -> Rc<Fetch> {
     if let Some(fetch) = origins.fetches.borrow().get(key) {
         return fetch.clone();
@@ -208,7 +213,8 @@ async fn fill(node: &Node, origins: &Origins, key: &[u8]) -> Outcome {
     let Some(token) = token.strip_prefix(b":").and_then(|text| text.strip_suffix(b"\r\n")) else {
         return Err(down("it did not answer another client, and is asked again in a second"));
     };
-    // The reply does not depend on the fill. If the lease was revoked, the key was written concurrently with the read.
+    // The reply does not depend on the fill. If the lease was revoked, the key was written concurrently with
+    // the read.
     let why = match get().await {
         Ok(OriginResponse { status: 200..300, body }) => {
             let ttl_ms = origin.ttl.as_millis().to_string();
@@ -230,7 +236,8 @@ async fn fill(node: &Node, origins: &Origins, key: &[u8]) -> Outcome {
     Err(down(&why))
 }
 
-/// The response implied by the key's latest unsent write, if there is one. A key may be deleted or expire before the origin has that write.
+/// The response implied by the key's latest unsent write, if there is one. A key may be deleted or expire
+/// before the origin has that write.
 async fn unsent_write(
     node: &Node,
     origin: &Origin,

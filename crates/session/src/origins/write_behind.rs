@@ -19,23 +19,27 @@ use crate::node::call::Call;
 
 /// The maximum number of concurrent requests to one origin.
 const REQUESTS_MAX: usize = 16;
-/// The visibility timeout of a job, which outlasts an HTTP request. If this node fails, the next leader claims the job afterwards.
+/// The visibility timeout of a job, which outlasts an HTTP request. If this node fails, the next leader
+/// claims the job afterwards.
 const CLAIM_MS: &str = "10000";
 /// The visibility timeout of a job with a large value.
 const LARGE_CLAIM_MS: &str = "60000";
 /// How long the node blocks for jobs before it checks whether it still leads.
 const BLOCK_MS: &str = "10000";
 const PAUSE: Duration = Duration::from_millis(100);
-/// If no client waits for the writes, jobs accumulate for this long. A claim costs one log entry for any number of jobs.
+/// If no client waits for the writes, jobs accumulate for this long. A claim costs one log entry for any
+/// number of jobs.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// After [`REQUESTS_MAX`] consecutive failures, the origin is probed with one write at a time, at this interval.
+/// After [`REQUESTS_MAX`] consecutive failures, the origin is probed with one write at a time, at this
+/// interval.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
 /// A failed write is retried after 1, 2, 4, ... seconds, up to this limit.
 const BACKOFF_MS_MAX: u64 = 30_000;
 /// How long startup waits for the origins to be registered in the log.
 const CAPTURE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Starts the workers that send writes to the origins. Returns when change data capture is enabled for their prefixes, or after a timeout.
+/// Starts the workers that send writes to the origins. Returns when change data capture is enabled for their
+/// prefixes, or after a timeout.
 pub(crate) async fn send_writes(node: &Rc<Node>) {
     let Some(origins) = &node.origins else { return };
     for origin in &origins.all {
@@ -47,7 +51,8 @@ pub(crate) async fn send_writes(node: &Rc<Node>) {
     let _ = quorate_env::timeout(CAPTURE_TIMEOUT, announced).await;
 }
 
-/// Enables or disables change data capture for each origin. The configuration of the node that started last wins.
+/// Enables or disables change data capture for each origin. The configuration of the node that started last
+/// wins.
 async fn enable_capture(node: Rc<Node>, origins: Rc<Origins>) {
     for origin in &origins.all {
         let prefix = if origin.writes == WritePolicy::CacheOnly { "" } else { &*origin.prefix };
@@ -165,7 +170,8 @@ async fn pop(node: &Node, queue: &[u8], count: usize) -> Result<Vec<Job>, Comman
     })
 }
 
-/// Sends one write, and records the outcome in the queue. Returns false if the origin failed and the write will be retried.
+/// Sends one write, and records the outcome in the queue. Returns false if the origin failed and the write
+/// will be retried.
 async fn send(node: &Rc<Node>, origins: &Origins, origin: &Origin, job: Job) -> bool {
     let (queue, token) = (queue_of(origin), job.token.to_string());
     let request = job.request(origin, &*origins.transport);
@@ -224,8 +230,8 @@ async fn send(node: &Rc<Node>, origins: &Origins, origin: &Origin, job: Job) -> 
     is_final
 }
 
-/// Dead-letters a write that the origin will never accept. With write-through it also evicts the key, if it still has the written value. An
-/// eviction is not sent to the origin.
+/// Dead-letters a write that the origin will never accept. With write-through it also evicts the key, if it
+/// still has the written value. An eviction is not sent to the origin.
 async fn dead_letter(node: &Rc<Node>, origin: &Origin, job: &Job, why: &str) -> Result<(), CommandError> {
     let (queue, token) = (queue_of(origin), job.token.to_string());
     loop {

@@ -19,7 +19,8 @@ use crate::node::Node;
 const REDIS_REPLICAS_MAX: usize = 8;
 /// Producing the RDB file pauses while this much of it waits for the socket.
 pub(super) const AHEAD_BYTES: usize = 512 << 10;
-/// A replica that reads nothing of its RDB file for this long is disconnected, because old values are retained for it.
+/// A replica that reads nothing of its RDB file for this long is disconnected, because old values are
+/// retained for it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const TOO_MANY: CommandError =
@@ -70,7 +71,8 @@ pub(crate) fn replconf(
     Ok(())
 }
 
-/// The IDs of a connection's two snapshot scans: one is sent, and one only measures the file for replicas that need its length first.
+/// The IDs of a connection's two snapshot scans: one is sent, and one only measures the file for replicas
+/// that need its length first.
 pub(super) fn copies_of(connection: &Connection) -> [u64; 2] {
     [connection.id, !connection.id]
 }
@@ -117,7 +119,8 @@ fn begin(
     if redis_replicas.all.borrow().len() >= REDIS_REPLICAS_MAX {
         return Err(TOO_MANY);
     }
-    // The replica may be the source of that import. Its full sync would start another one of the importer, and both sides would end empty.
+    // The replica may be the source of that import. Its full sync would start another one of the importer,
+    // and both sides would end empty.
     if shards.iter().any(|shard| shard.with_keyspace(|keyspace| keyspace.exists_at(0, IMPORT_KEY, 0))) {
         return Err(IMPORTING);
     }
@@ -184,7 +187,8 @@ async fn send(
     if options.rdb_only {
         connection.quit.set(true);
     } else if !options.capa_eof {
-        // Replicas with `capa eof` look for the marker at the end of their input, so nothing may follow it until they send ACK.
+        // Replicas with `capa eof` look for the marker at the end of their input, so nothing may follow it
+        // until they send ACK.
         redis_replica.has_rdb.set(true);
     }
     Ok(())

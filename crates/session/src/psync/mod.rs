@@ -1,7 +1,8 @@
 //! Redis replicas: Redis or Valkey servers, and tools that use PSYNC, which replicate from this node.
 //!
-//! [`attach`] handles the handshake and the full synchronization. This module streams the changes afterwards. Nothing runs or is recorded
-//! while no replica is connected, so there is no replication backlog: every reconnect needs a full synchronization.
+//! [`attach`] handles the handshake and the full synchronization. This module streams the changes afterwards.
+//! Nothing runs or is recorded while no replica is connected, so there is no replication backlog: every
+//! reconnect needs a full synchronization.
 
 pub(crate) mod attach;
 
@@ -43,7 +44,8 @@ struct RedisReplica {
     has_rdb: Cell<bool>,
     /// The expiry commands that are sent between the RDB file and the changes.
     timed: RefCell<MemberTtls>,
-    /// The bytes of changes produced for this replica. `confirmed` is the offset that it has acknowledged, once it has its data.
+    /// The bytes of changes produced for this replica. `confirmed` is the offset that it has acknowledged,
+    /// once it has its data.
     offset: Cell<u64>,
     confirmed: Cell<Option<u64>>,
     /// When it connected, or last acknowledged an offset.
@@ -60,7 +62,8 @@ impl RedisReplica {
         if !self.is_incomplete.replace(true) {
             tracing::warn!(
                 addr = self.connection.peer.addr,
-                "a Redis replica does not get locks, work queues, or the XCFGSET settings and IDMP producers of streams"
+                "a Redis replica does not get locks, work queues, or the XCFGSET settings and IDMP producers \
+                 of streams"
             );
         }
     }
@@ -70,7 +73,8 @@ impl RedisReplica {
         if !self.needs_module.replace(true) {
             tracing::warn!(
                 addr = self.connection.peer.addr,
-                "a Redis replica gets JSON documents or filters, and cannot load them without the modules ReJSON and bf"
+                "a Redis replica gets JSON documents or filters, and cannot load them without the modules \
+                 ReJSON and bf"
             );
         }
     }
@@ -161,13 +165,14 @@ impl RedisReplicas {
         self.all.borrow().iter().map(buffered).sum()
     }
 
-    /// The length of the longest replication stream. Each replica has its own, which starts at 0. This is at least 1, so that it differs
-    /// from the offset of a replica without data.
+    /// The length of the longest replication stream. Each replica has its own, which starts at 0. This is at
+    /// least 1, so that it differs from the offset of a replica without data.
     pub(crate) fn offset(&self) -> Option<u64> {
         self.all.borrow().iter().map(|replica| replica.offset.get().max(1)).max()
     }
 
-    /// The replicas, as a standalone Redis lists them. The offset of each is [`Self::offset`], less the bytes that it has not confirmed.
+    /// The replicas, as a standalone Redis lists them. The offset of each is [`Self::offset`], less the bytes
+    /// that it has not confirmed.
     pub(crate) fn listed(&self) -> Vec<ReplicaStatus> {
         let end = self.offset().unwrap_or(0);
         let listed = |replica: &Rc<RedisReplica>| {

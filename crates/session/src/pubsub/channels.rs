@@ -1,4 +1,5 @@
-//! The subscriptions of this node's clients to channels, patterns and shard channels. For other nodes only the counts are known (R18).
+//! The subscriptions of this node's clients to channels, patterns and shard channels. For other nodes only
+//! the counts are known (R18).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,12 +22,13 @@ pub(crate) use quorate_replica::SubscriptionKind;
 const SUBSCRIPTION_BYTES: usize = 320;
 /// The maximum length of a pattern. Matching time is proportional to this times the length of the channel.
 const PATTERN_BYTES_MAX: usize = 16 << 10;
-/// Large sets of names are subscribed or unsubscribed in steps of this many, with a yield in between. Steps are small because the runtime
-/// polls for I/O only about every 60 yields.
+/// Large sets of names are subscribed or unsubscribed in steps of this many, with a yield in between. Steps
+/// are small because the runtime polls for I/O only about every 60 yields.
 pub(crate) const STEP: usize = 128;
 /// The maximum size of the names in a step, unless it has only one name.
 pub(crate) const STEP_BYTES: usize = 64 << 10;
-/// Matching runs on the executor if the total length of all patterns times the length of the channel exceeds this.
+/// Matching runs on the executor if the total length of all patterns times the length of the channel exceeds
+/// this.
 const INLINE_MATCH_COST_MAX: usize = 16 << 20;
 
 /// The most names, and bytes of names, whose subscriber counts are written to a log entry.
@@ -86,7 +88,8 @@ impl Subscriptions {
     }
 }
 
-/// The subscribers of one name, ordered by client ID, so that messages reach the oldest client first. Most names have one.
+/// The subscribers of one name, ordered by client ID, so that messages reach the oldest client first. Most
+/// names have one.
 type SubscriberList = SmallVec<(u64, Weak<Connection>), 1>;
 
 /// The names of one kind that a disconnected client had subscribed to.
@@ -106,7 +109,8 @@ pub(crate) struct Channels {
     interest: Rc<Cell<Interest>>,
     /// The size of the messages that wait behind the writes of their connections.
     pub(crate) waiting_bytes: Cell<usize>,
-    /// Such messages that follow events of the entry that is being applied, each with the number of those events.
+    /// Such messages that follow events of the entry that is being applied, each with the number of those
+    /// events.
     pub(super) behind_events: RefCell<VecDeque<(usize, Publication)>>,
     /// The memory quota that subscriptions are charged to.
     pub(crate) quota: Rc<Quota>,
@@ -115,13 +119,15 @@ pub(crate) struct Channels {
     on_orphaned: Notify,
     /// Whether a client has sent this node a SENTINEL command.
     pub(crate) sentinels_asked: Cell<bool>,
-    /// With `cluster-enabled`, the shards whose keyspace notifications reach connections with redirects. `None` stands for all.
+    /// With `cluster-enabled`, the shards whose keyspace notifications reach connections with redirects.
+    /// `None` stands for all.
     pub(crate) own_shards: RefCell<Option<ShardFilter>>,
 }
 
 /// While it exists, replicas collect messages and notifications even if the node has no subscriber.
 ///
-/// A replica decides what to collect before it applies an entry, so a subscription within that entry would come too late.
+/// A replica decides what to collect before it applies an entry, so a subscription within that entry would
+/// come too late.
 pub(crate) struct ExpectedSubscriber(Rc<Channels>);
 
 impl ExpectedSubscriber {
@@ -348,7 +354,8 @@ impl Channels {
         self.names.get() > 0 || self.cluster_counts.are_elsewhere()
     }
 
-    /// The subscriber counts for a log entry in which a script or a transaction may publish, each as kind, name and count.
+    /// The subscriber counts for a log entry in which a script or a transaction may publish, each as kind,
+    /// name and count.
     ///
     /// It covers all subscriptions if they are few, and otherwise only the channels in `named`.
     pub(crate) fn counts_for_log<'a>(&self, named: impl Iterator<Item = &'a [u8]>) -> Vec<[Vec<u8>; 3]> {
@@ -415,8 +422,8 @@ impl Channels {
         all.filter(|(pattern, _)| is_match(pattern, channel)).map(|(_, count)| count).sum()
     }
 
-    /// Publishes a Sentinel event. Subscribers of `*` get it only if a client has used this node as a Sentinel. The message names ports, so
-    /// it goes either to the TLS clients or to the others.
+    /// Publishes a Sentinel event. Subscribers of `*` get it only if a client has used this node as a
+    /// Sentinel. The message names ports, so it goes either to the TLS clients or to the others.
     pub(crate) fn publish_sentinel_event(&self, channel: &[u8], message: &[u8], over_tls: bool) {
         let is_meant = |pattern: &[u8]| self.sentinels_asked.get() || pattern != b"*";
         self.deliver_filtered(channel, message, false, is_meant, |c| c.peer.is_tls.get() == over_tls);
@@ -427,7 +434,8 @@ impl Channels {
         self.deliver_filtered(channel, message, sharded, |_| true, |_| true)
     }
 
-    /// Delivers a message after this many events of the current entry. Returns the number of its receivers on all nodes.
+    /// Delivers a message after this many events of the current entry. Returns the number of its receivers on
+    /// all nodes.
     pub(crate) fn deliver_behind(&self, events: usize, publication: Publication) -> usize {
         let Publication { channel, message, sharded, .. } = &publication;
         if events == 0 {
@@ -441,7 +449,8 @@ impl Channels {
         receivers
     }
 
-    /// Delivers a message, limited to the patterns that `is_meant` selects and the connections that `receives` selects.
+    /// Delivers a message, limited to the patterns that `is_meant` selects and the connections that
+    /// `receives` selects.
     fn deliver_filtered(
         &self,
         channel: &[u8],

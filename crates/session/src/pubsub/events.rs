@@ -1,4 +1,5 @@
-//! Routes the events of applied entries to this node's clients: messages, keyspace notifications and invalidations.
+//! Routes the events of applied entries to this node's clients: messages, keyspace notifications and
+//! invalidations.
 
 use std::rc::Rc;
 

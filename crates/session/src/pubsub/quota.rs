@@ -1,4 +1,5 @@
-//! A node-wide memory quota for the state that clients register: subscriptions, watched keys and tracking prefixes.
+//! A node-wide memory quota for the state that clients register: subscriptions, watched keys and tracking
+//! prefixes.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -13,8 +14,8 @@ use crate::connection::Connection;
 const BYTES_MAX: usize = 256 << 20;
 
 const TOO_MUCH: CommandError = CommandError::fixed(
-    "ERR what clients of this node listen to and watch takes 256 MB, and no other client has more of it: nothing further is \
-     taken",
+    "ERR what clients of this node listen to and watch takes 256 MB, and no other client has more of it: \
+     nothing further is taken",
 );
 
 /// Frees part of a discarded structure, and returns whether more remains.
@@ -48,8 +49,8 @@ impl Quota {
         self.evicted.get()
     }
 
-    /// Charges `bytes` to a client. If the quota is exhausted, the client that uses the most is disconnected, so that one client cannot
-    /// starve the others.
+    /// Charges `bytes` to a client. If the quota is exhausted, the client that uses the most is disconnected,
+    /// so that one client cannot starve the others.
     ///
     /// # Errors
     /// If that client would be `c` itself.
@@ -62,7 +63,8 @@ impl Quota {
             tracing::info!(
                 client = largest.id,
                 bytes,
-                "disconnecting a client: its subscriptions, watched keys and tracking prefixes use too much memory"
+                "disconnecting a client: its subscriptions, watched keys and tracking prefixes use too much \
+                 memory"
             );
             self.release_all(&largest);
             largest.close();
@@ -73,7 +75,8 @@ impl Quota {
         Ok(())
     }
 
-    /// Releases part of a client's charge. An evicted client's charge is already 0 while its state is still being freed.
+    /// Releases part of a client's charge. An evicted client's charge is already 0 while its state is still
+    /// being freed.
     pub(crate) fn release(&self, c: &Connection, bytes: usize) {
         let bytes = bytes.min(c.memory.quota.get());
         self.bytes.set(self.bytes.get() - bytes);

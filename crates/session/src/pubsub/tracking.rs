@@ -1,12 +1,14 @@
-//! Client-side caching: tracks which of this node's clients may have cached which keys, and sends invalidations
-//! (<https://redis.io/docs/latest/develop/reference/client-side-caching/>).
+//! Client-side caching: tracks which of this node's clients may have cached which keys, and sends
+//! invalidations (<https://redis.io/docs/latest/develop/reference/client-side-caching/>).
 //!
-//! A key is registered when a command *reads* it for the client, whether directly, in a transaction or in a script. Registering when the
-//! command arrives would be wrong: a change before the read would consume the registration, and the new value would go untracked.
+//! A key is registered when a command *reads* it for the client, whether directly, in a transaction or in a
+//! script. Registering when the command arrives would be wrong: a change before the read would consume the
+//! registration, and the new value would go untracked.
 //!
-//! Invalidations are sent right after an entry is applied on this node, wherever the write came from, and replies from later states follow
-//! them. A client that has read all its input therefore never caches a value older than its last invalidation. After a leader change or the
-//! installation of a snapshot, all clients are told to flush their caches (R18).
+//! Invalidations are sent right after an entry is applied on this node, wherever the write came from, and
+//! replies from later states follow them. A client that has read all its input therefore never caches a value
+//! older than its last invalidation. After a leader change or the installation of a snapshot, all clients are
+//! told to flush their caches (R18).
 
 use std::cell::{Cell, RefCell};
 use std::collections::btree_map::Entry;
@@ -31,7 +33,8 @@ const CHANNEL: &[u8] = b"__redis__:invalidate";
 pub(crate) struct Options {
     /// Invalidate every key with one of the prefixes, whether or not it was read.
     pub(crate) bcast: bool,
-    /// The sorted prefixes for `bcast`. They do not overlap, except for the empty prefix, which matches every key.
+    /// The sorted prefixes for `bcast`. They do not overlap, except for the empty prefix, which matches every
+    /// key.
     pub(crate) prefixes: Vec<Vec<u8>>,
     /// Track only the reads after CLIENT CACHING YES.
     pub(crate) optin: bool,
@@ -67,7 +70,8 @@ impl Tracked {
     }
 }
 
-/// For each key, the IDs of the clients that may have cached it, each with the value of the change counter at its first read.
+/// For each key, the IDs of the clients that may have cached it, each with the value of the change counter at
+/// its first read.
 type Table = BTreeMap<Box<[u8]>, BTreeMap<u64, u64>>;
 
 /// The maximum size of the table. Beyond it, keys are evicted and invalidated.
@@ -170,7 +174,8 @@ impl Tracking {
         Ok(())
     }
 
-    /// CLIENT TRACKING OFF, or the end of the connection. The client's entries are removed lazily, when their keys change.
+    /// CLIENT TRACKING OFF, or the end of the connection. The client's entries are removed lazily, when their
+    /// keys change.
     pub(crate) fn disable(&self, c: &Connection) {
         let Some(tracked) = c.tracked.take() else { return };
         self.quota.release(c, bytes_of(&tracked.options.prefixes));
@@ -184,7 +189,8 @@ impl Tracking {
         self.interest.set(Interest { keys, ..self.interest.get() });
     }
 
-    /// Registers the keys that a command has read for a client. `at` is the value of the change counter at the read.
+    /// Registers the keys that a command has read for a client. `at` is the value of the change counter at
+    /// the read.
     pub(crate) fn register(&self, c: &Connection, command: &Command, args: &[&[u8]], at: u64) {
         let positions = command.key_positions(args).unwrap_or_default();
         positions.iter().for_each(|&i| self.insert(c, args[i], at));
@@ -213,7 +219,8 @@ impl Tracking {
         }
     }
 
-    /// Invalidates a key for a client that has just seen it as expired, without waiting for the log to delete it.
+    /// Invalidates a key for a client that has just seen it as expired, without waiting for the log to delete
+    /// it.
     pub(crate) fn invalidate_expired(&self, id: u64, key: &[u8]) {
         let Some(c) = self.connections.borrow().get(&id).and_then(Weak::upgrade) else { return };
         let Some(tracked) = c.tracked.borrow().clone() else { return };
@@ -267,8 +274,8 @@ impl Tracking {
         key.clone()
     }
 
-    /// Invalidates a key that client `by` has changed. `at` is the value of the change counter before the change. BCAST clients are
-    /// notified later, by [`Self::broadcast`].
+    /// Invalidates a key that client `by` has changed. `at` is the value of the change counter before the
+    /// change. BCAST clients are notified later, by [`Self::broadcast`].
     pub(crate) fn changed(&self, key: &[u8], by: Option<u64>, at: u64) {
         self.invalidate_key(key, by, at);
         if !self.bcast_clients.borrow().is_empty() {
@@ -279,7 +286,8 @@ impl Tracking {
         }
     }
 
-    /// After an entry is applied, sends the BCAST clients the keys that it changed, in one message per prefix.
+    /// After an entry is applied, sends the BCAST clients the keys that it changed, in one message per
+    /// prefix.
     pub(crate) fn broadcast(&self) {
         let gathered = self.gathered.take();
         if gathered.is_empty() {
@@ -312,7 +320,8 @@ impl Tracking {
             let Some(c) = self.readers.borrow().get(&id).and_then(Weak::upgrade) else { continue };
             let Some(tracked) = c.tracked.borrow().clone() else { continue };
             if at > change || (tracked.options.noloop && by == Some(id)) {
-                // The client read the key after the change, in the same entry, or may have. Keep tracking it for later changes.
+                // The client read the key after the change, in the same entry, or may have. Keep tracking it
+                // for later changes.
                 self.insert(&c, key, at);
             } else {
                 self.send_invalidation(&c, &tracked, Some(&[key]));

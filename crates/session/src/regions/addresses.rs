@@ -1,7 +1,8 @@
 //! Where the nodes of a region are reached.
 //!
-//! A region sends its addresses in its changesets. If they have changed, those cannot be fetched, so a region also names its addresses
-//! when it calls another one. That region stores them as a *hint* in a replicated setting.
+//! A region sends its addresses in its changesets. If they have changed, those cannot be fetched, so a region
+//! also names its addresses when it calls another one. That region stores them as a *hint* in a replicated
+//! setting.
 
 use quorate_keyspace::regions::{LinkState, RegionId, Regions};
 
@@ -9,7 +10,8 @@ use crate::node::Node;
 use crate::node::call::Call;
 use crate::node::tls_address::tls_address_of;
 
-/// Marks the address without TLS of a node that has both. Only a node without TLS uses it, and release b60eeed cannot.
+/// Marks the address without TLS of a node that has both. Only a node without TLS uses it, and release
+/// b60eeed cannot.
 const FALLBACK: &str = "plain://";
 const TLS: &str = "rediss://";
 
@@ -89,8 +91,8 @@ impl Node {
             .is_ok()
     }
 
-    /// Stores the addresses that a caller names, if its changesets do not arrive. Removes the hint once they name the same addresses.
-    /// The region calls again after a failure.
+    /// Stores the addresses that a caller names, if its changesets do not arrive. Removes the hint once they
+    /// name the same addresses. The region calls again after a failure.
     pub(crate) async fn learn_addresses(&self, region: RegionId, addresses: &[String]) {
         let reports = self.with_regions(Regions::reports).unwrap_or_default();
         let Some(known) = reports.into_iter().find(|report| report.id == region) else { return };

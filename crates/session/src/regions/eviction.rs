@@ -59,7 +59,8 @@ impl Source {
     }
 }
 
-/// Background task. Each node tracks its own reads, so the leader asks all nodes. One answer from each region suffices.
+/// Background task. Each node tracks its own reads, so the leader asks all nodes. One answer from each region
+/// suffices.
 pub(super) async fn ask_other_regions(node: &Node) {
     let mut sources: BTreeMap<(RegionId, String), Source> = BTreeMap::new();
     loop {

@@ -1,4 +1,5 @@
-//! The leader's loop: proposes an exchange every `region-interval`, every second while nothing happens, and at once while it is behind.
+//! The leader's loop: proposes an exchange every `region-interval`, every second while nothing happens, and
+//! at once while it is behind.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,13 +13,14 @@ use crate::node::Node;
 
 /// The time between two exchanges of an idle region. The others need its closing time to fold.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// After a slice of a rebuild, the loop pauses for this fraction of its duration, up to a maximum. The writes that have waited for the
-/// slice then commit before the next one.
+/// After a slice of a rebuild, the loop pauses for this fraction of its duration, up to a maximum. The writes
+/// that have waited for the slice then commit before the next one.
 const PAUSE: (u32, Duration) = (8, Duration::from_millis(4));
 /// The void changesets in one entry.
 const VOID_BYTES_MAX: usize = 256 << 10;
 
-/// Adapts the slices of a rebuild to their cost, which differs tenfold between strings and the members of a large collection.
+/// Adapts the slices of a rebuild to their cost, which differs tenfold between strings and the members of a
+/// large collection.
 struct Slices {
     bytes: usize,
     /// About the time that an exchange takes without any work.
@@ -81,7 +83,8 @@ pub(super) async fn lead(node: &Rc<Node>) {
         } else if is_rebuilding && took > 2 * PAUSE.1 {
             clock::sleep((took / PAUSE.0).min(PAUSE.1)).await;
         }
-        // A busy runtime rarely polls its sockets, so exchanges that follow each other would keep clients waiting.
+        // A busy runtime rarely polls its sockets, so exchanges that follow each other would keep clients
+        // waiting.
         tokio::task::yield_now().await;
     }
 }

@@ -1,5 +1,5 @@
-//! Fetches changesets. The leader keeps an inbox filled for each region and merge state. Every node fetches the changesets that its store
-//! lacks, because it may become the leader or be asked for them (R192).
+//! Fetches changesets. The leader keeps an inbox filled for each region and merge state. Every node fetches
+//! the changesets that its store lacks, because it may become the leader or be asked for them (R192).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -22,7 +22,8 @@ use crate::node::Node;
 
 /// An inbox takes no more changesets beyond this size.
 const INBOX_BYTES_MAX: usize = 4 << 20;
-/// A third region is asked when nothing has arrived directly for this long. An idle region closes a changeset every second.
+/// A third region is asked when nothing has arrived directly for this long. An idle region closes a changeset
+/// every second.
 const RELAY_AFTER: Duration = Duration::from_millis(1500);
 /// A region counts as silent after this long without a changeset.
 const SILENT_AFTER: Duration = Duration::from_secs(5);
@@ -128,8 +129,8 @@ struct Arrivals {
     is_relayed: bool,
     is_newer: bool,
     has_diverged: bool,
-    /// The region has shown another history, or has ended its membership, and none of its changesets has arrived since. Exchanges
-    /// replicate this, so it outlasts that region and this leader.
+    /// The region has shown another history, or has ended its membership, and none of its changesets has
+    /// arrived since. Exchanges replicate this, so it outlasts that region and this leader.
     was_contradicted: bool,
     clock_offset_ms: i64,
 }
@@ -293,7 +294,8 @@ impl Feeds {
         }
     }
 
-    /// Keeps one inbox filled: from this node's store, from the region itself, or else from the other regions.
+    /// Keeps one inbox filled: from this node's store, from the region itself, or else from the other
+    /// regions.
     async fn feed(self: Rc<Self>, node: Rc<Node>, place: Place) {
         let (region, me) = (place.1, node.with_regions(Regions::me).unwrap_or_default());
         let is_stored = |number| {
@@ -351,8 +353,8 @@ impl Feeds {
     }
 }
 
-/// Background task: fetches the changesets that this node should have and lacks, as after it was sent a snapshot. It also keeps the node's
-/// warning about regions current.
+/// Background task: fetches the changesets that this node should have and lacks, as after it was sent a
+/// snapshot. It also keeps the node's warning about regions current.
 pub(super) async fn fill_gaps(node: &Node) {
     let mut sources: BTreeMap<RegionId, Source> = BTreeMap::new();
     loop {

@@ -1,9 +1,11 @@
 //! Sends a client's commands to the home region of their keys, and relays the replies.
 //!
-//! The commands that a client has pipelined go as one batch. Each batch starts with `QUORATE LINK AS`, which gives the link the client's
-//! user, database and protocol. A link then returns to the node's pool, unless it holds the client's WATCH.
+//! The commands that a client has pipelined go as one batch. Each batch starts with `QUORATE LINK AS`, which
+//! gives the link the client's user, database and protocol. A link then returns to the node's pool, unless it
+//! holds the client's WATCH.
 //!
-//! A link serves one client at a time, and is read only while that client has room. The home thus sees a slow client as if it were its own.
+//! A link serves one client at a time, and is read only while that client has room. The home thus sees a slow
+//! client as if it were its own.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -39,7 +41,8 @@ pub(crate) struct Forwarded {
     pub(crate) scripts: Vec<Arc<[u8]>>,
     pub(crate) may_write: bool,
     pub(crate) may_block: bool,
-    /// It uses something that both regions have a copy of. It must see this region's earlier writes, and later commands must see its own.
+    /// It uses something that both regions have a copy of. It must see this region's earlier writes, and
+    /// later commands must see its own.
     pub(crate) uses_copies: bool,
     /// This region writes its keys too, but its ONCE session belongs to the other one.
     pub(crate) follows_session: bool,
@@ -81,7 +84,8 @@ impl Forwarding {
         self.watches_copies.set(false);
     }
 
-    /// Forwards a command. The connection's commands in flight, if any, must be for the same region, and `watching` must then be `No`.
+    /// Forwards a command. The connection's commands in flight, if any, must be for the same region, and
+    /// `watching` must then be `No`.
     pub(crate) fn submit(
         self: &Rc<Self>,
         node: &Rc<Node>,
@@ -162,7 +166,8 @@ impl Forwarding {
                     (batch.iter().map(|command| (command, command.may_write)), self.waiting.take());
                 for (command, is_unknown) in was_sent.chain(waiting.iter().map(|command| (command, false))) {
                     let outcome = match () {
-                        // The client then opens a session in this region, which can go on without the other one.
+                        // The client then opens a session in this region, which can go on without the other
+                        // one.
                         () if command.follows_session => {
                             "FORGOTTEN only another region knows whether this ONCE request was executed"
                         }
@@ -183,7 +188,8 @@ impl Forwarding {
 
 /// Sends a batch and relays its replies. The commands that remain in `batch` after an error have no reply.
 ///
-/// After a blocking write, it returns the receipt for which the home must still be asked, unless the client keeps the link.
+/// After a blocking write, it returns the receipt for which the home must still be asked, unless the client
+/// keeps the link.
 async fn relay(
     node: &Rc<Node>,
     client: &Connection,
@@ -227,7 +233,8 @@ async fn relay(
             request.extend(bytes);
         }
     }
-    // A blocking command is the last one. A request behind it would hide from the home that the client has left.
+    // A blocking command is the last one. A request behind it would hide from the home that the client has
+    // left.
     let reads_back = batch.iter().any(|command| command.uses_copies && command.may_write);
     let may_block = batch.back().is_some_and(|command| command.may_block);
     let may_write = batch.iter().any(|command| command.may_write);
@@ -370,8 +377,8 @@ async fn wait_for_room(node: &Node, client: &Connection, link: &mut Link) -> io:
     if client.closing.get() { Err(io::Error::other("the client has disconnected")) } else { Ok(()) }
 }
 
-/// Records in which changeset the writes of a batch are. With `reads_back`, it waits until this node has applied them, so that the client
-/// reads them here. A lagging region gives up.
+/// Records in which changeset the writes of a batch are. With `reads_back`, it waits until this node has
+/// applied them, so that the client reads them here. A lagging region gives up.
 async fn follow_writes(
     node: &Rc<Node>,
     client: &Connection,

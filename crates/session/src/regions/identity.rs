@@ -1,8 +1,9 @@
 //! Decides whether both ends of a link are the members that they claim to be (R206).
 //!
-//! Each end tells the other its position in the changesets of every region. A region that has not written what the other has of it was
-//! rolled back or is a copy. It then ends its membership, as does a region whose timeline has forked since it joined. If that is true of
-//! both ends, or if they have different histories of a third region, they refuse the link, and an operator chooses one.
+//! Each end tells the other its position in the changesets of every region. A region that has not written
+//! what the other has of it was rolled back or is a copy. It then ends its membership, as does a region whose
+//! timeline has forked since it joined. If that is true of both ends, or if they have different histories of
+//! a third region, they refuse the link, and an operator chooses one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -131,7 +132,8 @@ impl Node {
         self.cluster.consensus().identity().cluster() ^ self.fork_term()
     }
 
-    /// Whether the timeline of this cluster has forked since it joined. Below cluster version 8, apply does not notice that.
+    /// Whether the timeline of this cluster has forked since it joined. Below cluster version 8, apply does
+    /// not notice that.
     pub(super) fn has_forked_timeline(&self) -> bool {
         self.fork_term() > 0
             && self.replica.with_keyspace(Keyspace::region_cluster).is_some_and(|id| id != self.timeline_id())
@@ -173,7 +175,8 @@ impl Node {
         self.changesets.read(region, number + 1, 1).first().is_some_and(|next| next.previous() != checksum)
     }
 
-    /// Whether a position is known to belong to another history of a region. Cluster version 7 records no pauses, so it needs the checksums.
+    /// Whether a position is known to belong to another history of a region. Cluster version 7 records no
+    /// pauses, so it needs the checksums.
     fn has_other_history(&self, regions: &Regions, region: RegionId, position: Position) -> bool {
         let (own, other) = (regions.received_of(region), position.received);
         // After a JOIN, the node may still have later changesets, which are void.
@@ -186,7 +189,8 @@ impl Node {
                         && self.follows_other_changeset(region, position))
     }
 
-    /// Whether another region has changesets of this one that it has not written. This node may lag, so it checks twice.
+    /// Whether another region has changesets of this one that it has not written. This node may lag, so it
+    /// checks twice.
     async fn lacks_history(&self, position: Position) -> Result<bool, CommandError> {
         if self.has_written(position) || is_injected(Bug::LinkTrustsAddress) {
             return Ok(false);
@@ -198,8 +202,8 @@ impl Node {
             .ok_or(NO_MEMBER)
     }
 
-    /// Called when `other` has changesets of this region that it has not written. While that region is in contact with this one, the claim
-    /// comes from a copy of it.
+    /// Called when `other` has changesets of this region that it has not written. While that region is in
+    /// contact with this one, the claim comes from a copy of it.
     async fn end_as_copy(&self, other: RegionId) -> CommandError {
         let position =
             self.with_regions(|regions| regions.positions().find(|(region, _)| *region == other)).flatten();
@@ -215,7 +219,8 @@ impl Node {
         NO_MEMBER
     }
 
-    /// Answers `MEMBER`. The caller expects the region `wanted`. With `is_verified`, it has found its own history in order.
+    /// Answers `MEMBER`. The caller expects the region `wanted`. With `is_verified`, it has found its own
+    /// history in order.
     pub(crate) async fn answer_caller(
         &self,
         (group, caller): (u64, RegionId),
@@ -310,7 +315,8 @@ impl Link {
         self.send_request(&Vec::from_iter(["MEMBER".to_owned()].into_iter().chain(numbers).chain(addresses)));
     }
 
-    /// Receives the reply to `MEMBER`. Fails if it shows that either end was rolled back, unless that is known.
+    /// Receives the reply to `MEMBER`. Fails if it shows that either end was rolled back, unless that is
+    /// known.
     pub(super) async fn membership(&mut self, node: &Node) -> io::Result<Answer> {
         let reply = self.receive_result(LINK_TIMEOUT + CATCH_UP_TIMEOUT).await?;
         let mut answer =
@@ -350,7 +356,8 @@ impl Link {
         })
     }
 
-    /// Learns what it can from a node of release b60eeed. Its `POSITION` is 0 outside of a group, and its `PULL` checks the group.
+    /// Learns what it can from a node of release b60eeed. Its `POSITION` is 0 outside of a group, and its
+    /// `PULL` checks the group.
     async fn probe_released(&mut self, node: &Node, wanted: RegionId) -> io::Result<Answer> {
         self.is_released = true;
         let state =

@@ -78,7 +78,8 @@ pub(crate) struct Link {
     input: BytesMut,
     /// The size of the next read.
     read_bytes: usize,
-    /// The requests that are not written yet. They are written while replies are read, because the other end has back-pressure too.
+    /// The requests that are not written yet. They are written while replies are read, because the other end
+    /// has back-pressure too.
     output: VecDeque<Bytes>,
     is_flushed: bool,
     /// The arguments of the last `FOR`.
@@ -233,7 +234,8 @@ impl Link {
         self.stream.shutdown().await
     }
 
-    /// The next bytes of a reply, and whether they are its last. Fails if the link is idle for `pause_max`. Cancelling it loses nothing.
+    /// The next bytes of a reply, and whether they are its last. Fails if the link is idle for `pause_max`.
+    /// Cancelling it loses nothing.
     pub(super) async fn receive_part(&mut self, pause_max: Duration) -> io::Result<(BytesMut, bool)> {
         while self.input.is_empty() {
             timeout(pause_max, poll_fn(|cx| self.poll_io(cx)))

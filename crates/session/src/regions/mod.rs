@@ -145,15 +145,16 @@ impl Node {
             .unwrap_or(0))
     }
 
-    /// The error for writes while the retained changesets exceed `region-backlog-max`, or the old values `region-checkpoint-max`.
-    /// Dropping them would lose writes (R176).
+    /// The error for writes while the retained changesets exceed `region-backlog-max`, or the old values
+    /// `region-checkpoint-max`. Dropping them would lose writes (R176).
     pub(crate) fn backlog_error(&self) -> Option<CommandError> {
         const FULL: CommandError = CommandError::fixed(
-            "CLUSTERDOWN OVERLOADED the command was not applied: the writes that other regions lack have reached region-backlog-max",
+            "CLUSTERDOWN OVERLOADED the command was not applied: the writes that other regions lack have \
+             reached region-backlog-max",
         );
         const NO_MEMORY: CommandError = CommandError::fixed(
-            "CLUSTERDOWN OVERLOADED the command was not applied: the old values for a merge with other regions have reached \
-             region-checkpoint-max",
+            "CLUSTERDOWN OVERLOADED the command was not applied: the old values for a merge with other \
+             regions have reached region-checkpoint-max",
         );
         match self.changesets.bytes() {
             0 => None,
@@ -162,7 +163,8 @@ impl Node {
         }
     }
 
-    /// The size of this region's own retained changesets. Those that a merge fetches count in the region that has written them.
+    /// The size of this region's own retained changesets. Those that a merge fetches count in the region that
+    /// has written them.
     fn backlog_bytes(&self) -> u64 {
         self.with_regions(|regions| self.changesets.bytes_of(regions.me())).unwrap_or(0)
     }

@@ -1,4 +1,5 @@
-//! Follows forwarded writes into the changesets of their home, for `QUORATE REGION WAIT` and for reads of this region's copy.
+//! Follows forwarded writes into the changesets of their home, for `QUORATE REGION WAIT` and for reads of
+//! this region's copy.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use crate::connection::Connection;
 use crate::node::Node;
 
 impl Node {
-    /// Records that a region has executed writes of a client, and in which of its changesets they are, if it has told.
+    /// Records that a region has executed writes of a client, and in which of its changesets they are, if it
+    /// has told.
     pub(super) fn note_forwarded(&self, client: &Connection, region: RegionId, number: Option<u64>) {
         let Some(group) = self.with_regions(Regions::group) else { return };
         let mut forwarded = client.position.forwarded.borrow_mut();
@@ -30,7 +32,8 @@ impl Node {
         }
     }
 
-    /// For each region to which a client has forwarded writes, the changeset that has them. `None` if a region does not answer.
+    /// For each region to which a client has forwarded writes, the changeset that has them. `None` if a
+    /// region does not answer.
     async fn forwarded_by(&self, client: &Connection) -> Option<BTreeMap<RegionId, u64>> {
         let (group, mut known) = (self.with_regions(Regions::group)?, BTreeMap::new());
         let all = client.position.forwarded.borrow().clone();
@@ -55,7 +58,8 @@ impl Node {
         Some(known)
     }
 
-    /// Forgets the forwarded writes of a client that a takeover has made void, and notes that there were some.
+    /// Forgets the forwarded writes of a client that a takeover has made void, and notes that there were
+    /// some.
     fn take_void_forwarded(&self, client: &Connection) {
         let is_void = |(_, region): &(u64, RegionId), number: &mut Option<u64>| {
             let last = self.with_regions(|regions| regions.last_of_removed(*region)).flatten();
@@ -90,8 +94,9 @@ impl Node {
             && client.position.forwarded.borrow().iter().any(lacks)
     }
 
-    /// The changesets that have all writes of a client, by region. A connection without writes may replace a broken one, so it waits
-    /// for the writes that this node has forwarded for any client. `None` if they are not known yet.
+    /// The changesets that have all writes of a client, by region. A connection without writes may replace a
+    /// broken one, so it waits for the writes that this node has forwarded for any client. `None` if they are
+    /// not known yet.
     pub(crate) async fn changesets_of_writes(&self, client: &Connection) -> Option<BTreeMap<RegionId, u64>> {
         let is_new = client.position.written.get() == 0 && client.position.forwarded.borrow().is_empty();
         if is_new {
@@ -113,7 +118,8 @@ impl Node {
         Some(needed)
     }
 
-    /// The number of other regions that have these changesets, once this one has them too. `None` if one of them is void.
+    /// The number of other regions that have these changesets, once this one has them too. `None` if one of
+    /// them is void.
     pub(crate) fn confirmations(&self, client: &Connection, needed: &BTreeMap<RegionId, u64>) -> Option<i64> {
         let count = |regions: &Regions| {
             let has_all =

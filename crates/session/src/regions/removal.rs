@@ -1,4 +1,5 @@
-//! What a node does once its region is no member: it saves the writes that the other regions lack, and reports that it is not ready.
+//! What a node does once its region is no member: it saves the writes that the other regions lack, and
+//! reports that it is not ready.
 
 use std::io;
 use std::time::Duration;
@@ -24,16 +25,19 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 const STEP_BYTES: usize = 256 << 10;
 
 const STILL_MEMBER: CommandError = CommandError::fixed(
-    "ERR the other regions still list this one as a member: remove it with QUORATE REGION TAKEOVER in a region that stays",
+    "ERR the other regions still list this one as a member: remove it with QUORATE REGION TAKEOVER in a \
+     region that stays",
 );
 const UNDECIDED: CommandError =
     CommandError::fixed("TRYAGAIN the other regions have not agreed yet on the last writes of this one");
 const INCOMPLETE: CommandError = CommandError::fixed(
-    "ERR this node lacks some of the writes that only this region has, and JOIN would erase them: send it to another node, or add FORCE",
+    "ERR this node lacks some of the writes that only this region has, and JOIN would erase them: send it to \
+     another node, or add FORCE",
 );
 
 const OTHER_HISTORY: CommandError = CommandError::fixed(
-    "ERR that cluster is not in this region's group, or was rolled back, so JOIN may erase the only copy of keys: keep them with QUORATE REGION LEAVE, or add FORCE",
+    "ERR that cluster is not in this region's group, or was rolled back, so JOIN may erase the only copy of \
+     keys: keep them with QUORATE REGION LEAVE, or add FORCE",
 );
 
 /// The writes of a removed region that the group is not known to have.
@@ -46,7 +50,8 @@ struct Void {
 }
 
 impl Node {
-    /// The last changeset of a region that all members had confirmed, and the last one that this region has. It retains those between.
+    /// The last changeset of a region that all members had confirmed, and the last one that this region has.
+    /// It retains those between.
     fn retained_of(&self, region: RegionId) -> (u64, u64) {
         self.with_regions(|regions| regions.retained().get(&region).copied()).flatten().unwrap_or_default()
     }
@@ -55,12 +60,13 @@ impl Node {
         self.with_regions(Regions::me).unwrap_or_default()
     }
 
-    /// Finds the void writes from the last changeset that the group has of this region, if that is known (R206).
+    /// Finds the void writes from the last changeset that the group has of this region, if that is known
+    /// (R206).
     fn void_after(&self, last: Option<Position>) -> Void {
         let (region, unconfirmed) = (self.me(), self.retained_of(self.me()).0 + 1);
         let (first, since_ms) = match last {
-            // All writes before the fork are in the changesets of the old timeline, unless the region was rolled back before it. Only
-            // cluster version 7 accepts any after it.
+            // All writes before the fork are in the changesets of the old timeline, unless the region was
+            // rolled back before it. Only cluster version 7 accepts any after it.
             Some(Position { closed: (last, closed_ms), .. }) if self.has_forked_timeline() => {
                 let is_old = !self.replica.with_keyspace(|k| k.level().follows_merge_rules);
                 let times = [
@@ -79,7 +85,8 @@ impl Node {
         Void { region, first: unconfirmed.max(first), since_ms }
     }
 
-    /// Calls `each` with the retained changesets of a region from a number on. Returns whether this node has them all.
+    /// Calls `each` with the retained changesets of a region from a number on. Returns whether this node has
+    /// them all.
     async fn read_retained(
         &self,
         region: RegionId,
@@ -97,8 +104,8 @@ impl Node {
         Ok(is_complete)
     }
 
-    /// Writes a lost-writes file for each region, unless this node has done so before. With `is_forced`, it leaves out the changesets
-    /// that it lacks.
+    /// Writes a lost-writes file for each region, unless this node has done so before. With `is_forced`, it
+    /// leaves out the changesets that it lacks.
     async fn save_void_writes(&self, voids: &[Void], is_forced: bool) -> Result<(), CommandError> {
         let _alone = self.regions.saving.lock().await;
         let state = || {
@@ -176,7 +183,8 @@ impl Node {
             let confirmed = members.filter_map(|(member, _)| self.with_regions(|it| it.seen_by(*member, me)));
             voids[0].first = voids[0].first.max(confirmed.max().unwrap_or(0).min(position.closed.0) + 1);
         }
-        // Without pauses, the evidence of another history goes with the changesets that the group drops after the removal.
+        // Without pauses, the evidence of another history goes with the changesets that the group drops after
+        // the removal.
         let may_differ = self.with_regions(|regions| {
             let has_diverged =
                 |it: &RegionReport| it.link.state == LinkState::Diverged && answer.of(it.id).is_member;
@@ -216,7 +224,8 @@ impl Node {
         removed.is_some_and(|identity| !VoidFile::new(&self.changesets, identity).is_saved())
     }
 
-    /// Makes sure that this node has saved the void writes, before a first copy from these addresses replaces the data.
+    /// Makes sure that this node has saved the void writes, before a first copy from these addresses replaces
+    /// the data.
     pub(crate) async fn prepare_rejoin(
         &self,
         addresses: &[String],
@@ -236,7 +245,8 @@ impl Node {
         }
     }
 
-    /// Notices the end of a membership whose void writes this node has not examined, because another node has executed JOIN.
+    /// Notices the end of a membership whose void writes this node has not examined, because another node has
+    /// executed JOIN.
     pub(super) fn follow_membership(&self) {
         let identity =
             self.with_regions(|regions| (!regions.is_joining()).then(|| regions.identity())).flatten();

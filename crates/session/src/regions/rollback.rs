@@ -1,8 +1,8 @@
 //! Keeps `QUORATE REGION WAIT` from confirming a forwarded write that its home has lost in a rollback (R206).
 //!
-//! A home that loses only changesets which no other region has stays a member, and uses their numbers again. So it tells a log entry with
-//! each batch of writes. Once their changeset has arrived, the home must show that its log still has that entry. It can do so only for a
-//! while, so a node asks even if no client waits.
+//! A home that loses only changesets which no other region has stays a member, and uses their numbers again.
+//! So it tells a log entry with each batch of writes. Once their changeset has arrived, the home must show
+//! that its log still has that entry. It can do so only for a while, so a node asks even if no client waits.
 
 use std::io;
 use std::rc::{Rc, Weak};
@@ -32,7 +32,8 @@ pub(super) fn parse_entry(reply: &Value) -> Option<EntryId> {
     Some([*index, *digest, *checksum])
 }
 
-/// A receipt whose position the home has yet to tell. If it is dropped before that, nothing can verify its writes.
+/// A receipt whose position the home has yet to tell. If it is dropped before that, nothing can verify its
+/// writes.
 pub(super) struct Unplaced(Rc<Receipt>);
 
 impl Unplaced {
@@ -109,7 +110,8 @@ impl Receipts {
             self.has_loss = true;
         }
 
-        // No link survives the rollback of its writes, so a log that has the last one has the earlier ones too.
+        // No link survives the rollback of its writes, so a log that has the last one has the earlier ones
+        // too.
         let first = self.open.get(&link).map_or(first, |earlier| earlier.first);
         let receipt = Rc::new(Receipt { route, first, standing: Standing::Acknowledged.into() });
         if !is_injected(Bug::WaitTrustsChangesetNumber) {
@@ -120,7 +122,8 @@ impl Receipts {
 }
 
 impl Node {
-    /// Checks the receipts of a client, and marks its writes as void if one may be lost. Returns false while some remain undecided.
+    /// Checks the receipts of a client, and marks its writes as void if one may be lost. Returns false while
+    /// some remain undecided.
     pub(crate) async fn check_receipts(&self, client: &Connection) -> bool {
         let position = &client.position;
         let mut open = Vec::from_iter(position.receipts.borrow().open.values().cloned());

@@ -125,16 +125,26 @@ impl Node {
     }
 }
 
-/// What an operator must know about the regions, if anything. `has_gap`: this node lacks changesets that it should retain.
+/// What an operator must know about the regions, if anything. `has_gap`: this node lacks changesets that it
+/// should retain.
 pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
     let ActiveRegions { regions, .. } = node.active_regions();
     let is_out = |state: &Regions| !state.is_joining() && node.check_member().is_err();
     if node.with_regions(is_out) == Some(true) {
-        return Some(match node.with_regions(Regions::has_forked) {
-            Some(true) => "this region was recovered or rolled back, or is a copy, and is no member of its group: remove it there with \
-                           QUORATE REGION TAKEOVER and JOIN it again, or make it a plain cluster with LEAVE",
-            _ => "this region was removed from its group: see its lost-writes file or QUORATE REGION CONFLICTS, then JOIN or LEAVE",
-        }.to_owned());
+        return Some(
+            match node.with_regions(Regions::has_forked) {
+                Some(true) => {
+                    "this region was recovered or rolled back, or is a copy, and is no member of its \
+                           group: remove it there with QUORATE REGION TAKEOVER and JOIN it again, or make it \
+                           a plain cluster with LEAVE"
+                }
+                _ => {
+                    "this region was removed from its group: see its lost-writes file or QUORATE REGION \
+                  CONFLICTS, then JOIN or LEAVE"
+                }
+            }
+            .to_owned(),
+        );
     }
     let reports = node.with_regions(Regions::reports).unwrap_or_default();
     let cause = |name: &str| {
@@ -154,7 +164,8 @@ pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
                 cause(name)
             ),
             "diverged" => format!(
-                "region {name} has diverged from this one{}: remove it with QUORATE REGION TAKEOVER, and join it again",
+                "region {name} has diverged from this one{}: remove it with QUORATE REGION TAKEOVER, and \
+                 join it again",
                 cause(name)
             ),
             "newer" => format!("region {name} runs a higher cluster version: upgrade this region"),
@@ -164,7 +175,8 @@ pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
             _ if region.clock_offset_ms.unsigned_abs() > CLOCK_OFFSET_MAX_MS => {
                 let side = if region.clock_offset_ms > 0 { "ahead of" } else { "behind" };
                 format!(
-                    "the clock of region {name} is {seconds} s {side} this region's: writes of the region that is ahead arrive that much later"
+                    "the clock of region {name} is {seconds} s {side} this region's: writes of the region \
+                     that is ahead arrive that much later"
                 )
             }
             _ => return None,
@@ -179,8 +191,14 @@ pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
     let has_joined = |name: &str| regions.iter().any(|it| it.name == name && it.role != "removed");
     for (name, is_mutual) in node.regions.rivals.borrow().iter().filter(|(name, _)| !has_joined(name)) {
         warnings.push(match is_mutual {
-            true => format!("region {name} and this one have taken over from each other, and both accept writes: stop the clients of one of them"),
-            false => format!("region {name} was removed, but still accepts writes: stop its clients, and send it QUORATE REGION JOIN"),
+            true => format!(
+                "region {name} and this one have taken over from each other, and both accept \
+                             writes: stop the clients of one of them"
+            ),
+            false => format!(
+                "region {name} was removed, but still accepts writes: stop its clients, and \
+                 send it QUORATE REGION JOIN"
+            ),
         });
     }
     if node.with_regions(|it| {

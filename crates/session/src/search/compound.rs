@@ -1,5 +1,5 @@
-//! Executes a read-only transaction or script that may search. All of it runs at one cut, so its searches and its other reads see the
-//! same instant.
+//! Executes a read-only transaction or script that may search. All of it runs at one cut, so its searches and
+//! its other reads see the same instant.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -27,18 +27,19 @@ use crate::connection::snapshot::ToConnection;
 use crate::node::Node;
 use crate::node::call::Call;
 
-/// The time of 8 steps of Lua on a slow host. A search costs a script as much as code that takes the same time. No replica repeats it, so
-/// the cost may depend on the clock.
+/// The time of 8 steps of Lua on a slow host. A search costs a script as much as code that takes the same
+/// time. No replica repeats it, so the cost may depend on the clock.
 const NANOS_PER_WORK: u128 = 128;
 /// The cost of a search that takes no measurable time.
 const WORK_MIN: usize = 256;
-/// The bytes of sources and arguments that are scanned for the names of indexes. A request with more waits for all indexes.
+/// The bytes of sources and arguments that are scanned for the names of indexes. A request with more waits
+/// for all indexes.
 const SCANNED_BYTES_MAX: usize = 16 << 20;
 /// The workspace is replaced when it has grown by this much.
 const WORKSPACE_BYTES_MAX: usize = 4 << 20;
 
-/// Executes the script or transaction in `payload`, and replies. The caller has called [`Connection::begin_exclusive`]. The future must not
-/// be cancelled.
+/// Executes the script or transaction in `payload`, and replies. The caller has called
+/// [`Connection::begin_exclusive`]. The future must not be cancelled.
 pub(crate) async fn execute(node: Rc<Node>, c: Rc<Connection>, payload: Vec<u8>, locals: Vec<LocalStep>) {
     let (payload, locals) = (Rc::new(payload), Rc::new(Cell::new(Some(locals))));
     let mut executed = Err(LACKS_LOGS);
@@ -144,7 +145,8 @@ async fn at_cut<T: 'static>(
     with_cut(node, Scope::Everything, move || execute(&owner)).await?
 }
 
-/// Waits for the backfill of the indexes that a request may read. A search of an index that is still not ready then fails by itself.
+/// Waits for the backfill of the indexes that a request may read. A search of an index that is still not
+/// ready then fails by itself.
 async fn await_indexes(node: &Rc<Node>, payload: Rc<Vec<u8>>) -> Result<(), CommandError> {
     quorate_txn::read_barrier(&node.gateway, [0]).await?;
     let indexes =
@@ -153,7 +155,8 @@ async fn await_indexes(node: &Rc<Node>, payload: Rc<Vec<u8>>) -> Result<(), Comm
     Ok(())
 }
 
-/// The databases and names of the indexes that a request names. A script that names none may compute any name.
+/// The databases and names of the indexes that a request names. A script that names none may compute any
+/// name.
 fn indexes_of(keyspace: &Keyspace, element: &Element<'_>) -> BTreeSet<(usize, Vec<u8>)> {
     let lines = match element {
         Element::Command { db, args, .. } => vec![(*db, args)],
@@ -187,8 +190,8 @@ fn indexes_of(keyspace: &Keyspace, element: &Element<'_>) -> BTreeSet<(usize, Ve
     found.into_iter().map(|(db, name)| (db, name.to_vec())).collect()
 }
 
-/// Executes the request, which must be at a cut, and returns the scripts that are not cached. After an error, the caller must discard what
-/// `host` has received.
+/// Executes the request, which must be at a cut, and returns the scripts that are not cached. After an error,
+/// the caller must discard what `host` has received.
 fn read(
     node: &Node,
     connection: &Connection,

@@ -1,6 +1,7 @@
 //! The cursors of this node. Each holds the finished rows of an aggregation.
 //!
-//! Another node fetches a page in chunks, and then confirms it. Until then the cursor cannot be read, so a lost page is never skipped.
+//! Another node fetches a page in chunks, and then confirms it. Until then the cursor cannot be read, so a
+//! lost page is never skipped.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -28,10 +29,11 @@ const IDLE_MS_MAX: u64 = 300_000;
 /// A short ID fits 31 bits, as in Redis. It consists of a node ID of up to 10 bits and a counter.
 const SHORT_BITS: u32 = 31;
 const SHORT_COUNTER_BITS: u32 = 21;
-/// Each start of a node moves that counter on by its range divided by the golden ratio, which keeps the IDs of nearby runs apart.
+/// Each start of a node moves that counter on by its range divided by the golden ratio, which keeps the IDs
+/// of nearby runs apart.
 const COUNTS_PER_START: u64 = 1_296_111;
-/// A long ID serves higher node IDs, and cluster versions below 9. It consists of the 16-bit node ID, the start count and a counter. It is
-/// below 2^53, for libraries that store numbers as doubles.
+/// A long ID serves higher node IDs, and cluster versions below 9. It consists of the 16-bit node ID, the
+/// start count and a counter. It is below 2^53, for libraries that store numbers as doubles.
 const START_BITS: u32 = 13;
 const COUNTER_BITS: u32 = 24;
 /// A chunk fits into one frame of a control connection, which also carries heartbeats.
@@ -45,7 +47,8 @@ const TOO_MANY: CommandError = CommandError::fixed(
     "ERR this node has too many cursors: read them to the end, or delete them with FT.CURSOR DEL",
 );
 const TOO_LARGE: CommandError = CommandError::fixed(
-    "ERR this node has no memory for the rows of another cursor: finish other cursors, or raise queue-memory-limit",
+    "ERR this node has no memory for the rows of another cursor: finish other cursors, or raise \
+     queue-memory-limit",
 );
 
 /// The node that has a cursor.
@@ -53,7 +56,8 @@ pub(super) fn node_of(id: u64) -> NodeId {
     if id < 1 << SHORT_BITS { id >> SHORT_COUNTER_BITS } else { id >> (START_BITS + COUNTER_BITS) }
 }
 
-/// Identifies the user and the index of a cursor. It includes the prefixes, because the permissions are checked against those.
+/// Identifies the user and the index of a cursor. It includes the prefixes, because the permissions are
+/// checked against those.
 pub(super) fn owner(connection: &Connection, definition: &Definition) -> [u8; 32] {
     let user = if is_injected(Bug::CursorIgnoresOwner) { 0 } else { connection.auth.user.get() };
     let mut digest = Sha256::new();
@@ -84,7 +88,8 @@ impl Entry {
     }
 }
 
-/// The open cursors, by ID. They are changed on the executor, because many rows take long to encode or free (R20).
+/// The open cursors, by ID. They are changed on the executor, because many rows take long to encode or free
+/// (R20).
 #[derive(Default)]
 pub(super) struct Cursors {
     entries: RefCell<BTreeMap<u64, Entry>>,

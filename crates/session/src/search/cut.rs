@@ -1,8 +1,10 @@
-//! A cut: an instant at which the local replicas have every acknowledged write, no part of a transaction, and no overdue expiry (R2).
+//! A cut: an instant at which the local replicas have every acknowledged write, no part of a transaction, and
+//! no overdue expiry (R2).
 //!
-//! One log needs only a read index. Separate logs are first read optimistically: the node passes a read barrier on each, and waits for the
-//! locks that it then sees. If no key in the scope has changed meanwhile, the state was current when the attempt began. Otherwise the node
-//! locks all logs, once for all searches that wait.
+//! One log needs only a read index. Separate logs are first read optimistically: the node passes a read
+//! barrier on each, and waits for the locks that it then sees. If no key in the scope has changed meanwhile,
+//! the state was current when the attempt began. Otherwise the node locks all logs, once for all searches
+//! that wait.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -21,7 +23,8 @@ use crate::node::Node;
 
 /// Optimistic attempts before the logs are locked.
 const OPTIMISTIC_ATTEMPTS: usize = 2;
-/// Attempts that also require the logs to agree on what has expired. Their times differ, so constant expiry could prevent that for ever.
+/// Attempts that also require the logs to agree on what has expired. Their times differ, so constant expiry
+/// could prevent that for ever.
 const ALIGNED_ATTEMPTS: usize = OPTIMISTIC_ATTEMPTS + 2;
 /// How often to check whether a lock has been released, or a merge installed.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -186,7 +189,8 @@ async fn try_without_locks(
     Ok(())
 }
 
-/// Waits until this node has applied everything that a log had committed at the time of the call. Returns the leader's time.
+/// Waits until this node has applied everything that a log had committed at the time of the call. Returns the
+/// leader's time.
 pub(super) async fn read_barrier(log: &Replica) -> Result<u64, CommandError> {
     let mut leased_ms = is_injected(Bug::SearchSkipsReadIndex).then(|| log.consensus().clock().now_ms());
     log.read_inline(|_, now_ms, _| {
@@ -201,7 +205,8 @@ pub(super) async fn read_barrier(log: &Replica) -> Result<u64, CommandError> {
     time.await.map_err(|_| Failure::NoQuorum.error())
 }
 
-/// Waits for the current locks, whose transactions may have been acknowledged. One that locks later commits after the attempt began.
+/// Waits for the current locks, whose transactions may have been acknowledged. One that locks later commits
+/// after the attempt began.
 async fn until_released(
     logs: &[Replica],
     index: Option<&Definition>,
@@ -237,7 +242,8 @@ impl LockedCuts {
     }
 }
 
-/// Takes the locked cuts. The entries that lock the logs follow the requests, so they also expire what was due.
+/// Takes the locked cuts. The entries that lock the logs follow the requests, so they also expire what was
+/// due.
 pub(super) async fn run_locked_cuts(node: Rc<Node>) {
     let cuts = &node.search.cuts;
     loop {

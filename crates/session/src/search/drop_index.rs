@@ -1,7 +1,8 @@
 //! FT.DROPINDEX DD: lists the documents at a cut, deletes them by name as the user, and then drops the index.
 //!
-//! Each delete watches its key, so a key that has changed since the cut is left for the next pass: it may no longer be a document. The
-//! index exists until the end, so an interrupted command can be repeated. Only documents of the first cut are deleted.
+//! Each delete watches its key, so a key that has changed since the cut is left for the next pass: it may no
+//! longer be a document. The index exists until the end, so an interrupted command can be repeated. Only
+//! documents of the first cut are deleted.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -30,7 +31,8 @@ const BATCH_BYTES: usize = 256 << 10;
 const PASSES: usize = 3;
 /// The limit that includes the passes which a slot migration or a lock has disturbed.
 const PASSES_MAX: usize = 20;
-/// With separate logs, the pause after the first delete. A recovery to the point before it includes that millisecond of the other logs.
+/// With separate logs, the pause after the first delete. A recovery to the point before it includes that
+/// millisecond of the other logs.
 const FIRST_DELETE_PAUSE: Duration = Duration::from_millis(5);
 
 // These two are not `TRYAGAIN`: client libraries would repeat the command, which would delete the new keys.
@@ -44,7 +46,8 @@ const KEYS_MOVE: CommandError =
 const NOT_PRIMARY: CommandError =
     CommandError::fixed("CROSSREGION FT.DROPINDEX DD runs only in the primary region");
 const FOREIGN_KEYS: CommandError = CommandError::fixed(
-    "CROSSREGION the primary region does not write all documents of the index: delete them by name, and drop it without DD",
+    "CROSSREGION the primary region does not write all documents of the index: delete them by name, and drop \
+     it without DD",
 );
 
 type Documents = Vec<Rc<Record>>;
@@ -77,7 +80,8 @@ pub(super) async fn execute_here(call: &Rc<Invocation>) -> Result<Encoded, Comma
         0 => error,
         // Any other code would promise that the command had no effect.
         count => CommandError::new(format!(
-            "UNKNOWN FT.DROPINDEX DD has deleted at least {count} documents before one of its steps failed: {}",
+            "UNKNOWN FT.DROPINDEX DD has deleted at least {count} documents before one of its steps failed: \
+             {}",
             error.text().replace("the command was not applied", "the step was refused")
         )),
     })

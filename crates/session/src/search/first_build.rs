@@ -1,5 +1,5 @@
-//! Tells the health checks whether the indexes that the node has started with are still being built. Later builds do not count, because
-//! they happen on all nodes at once.
+//! Tells the health checks whether the indexes that the node has started with are still being built. Later
+//! builds do not count, because they happen on all nodes at once.
 
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,7 +1,9 @@
-//! Passes a search to another node: always if this one lacks a log, and while it builds the indexes that the others already have.
+//! Passes a search to another node: always if this one lacks a log, and while it builds the indexes that the
+//! others already have.
 //!
-//! That node takes a cut of its own after the request has arrived, so the search sees every write that was acknowledged before. A reply
-//! is passed on only when all of it has arrived. [`serving`](super::serving) is the other end.
+//! That node takes a cut of its own after the request has arrived, so the search sees every write that was
+//! acknowledged before. A reply is passed on only when all of it has arrived. [`serving`](super::serving) is
+//! the other end.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -25,19 +27,22 @@ use super::{Encoded, Invocation};
 use crate::connection::{Connection, OUTPUT_BYTES_MAX};
 use crate::node::Node;
 
-/// A node that has failed a search is the last choice for this long. One that lags would otherwise delay search after search.
+/// A node that has failed a search is the last choice for this long. One that lags would otherwise delay
+/// search after search.
 const AVOIDED_FOR: Duration = Duration::from_secs(10);
 /// How often a waiting request checks whether its node is still up.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 
 const NO_READER: CommandError = CommandError::fixed(
-    "ERR this node does not host all shards, and the cluster has no node to search for it: add one with --role reader",
+    "ERR this node does not host all shards, and the cluster has no node to search for it: add one with \
+     --role reader",
 );
 const NO_ANSWER: CommandError = CommandError::fixed(
     "TRYAGAIN this node does not host all shards, and no node with --role reader is ready to search for it",
 );
 const DROP_INTERRUPTED: CommandError = CommandError::fixed(
-    "UNKNOWN the node that executes FT.DROPINDEX DD has stopped answering, and may have deleted documents: repeat the command",
+    "UNKNOWN the node that executes FT.DROPINDEX DD has stopped answering, and may have deleted documents: \
+     repeat the command",
 );
 
 /// What this node remembers of the searches that it has forwarded.
@@ -88,7 +93,8 @@ impl Node {
             .collect()
     }
 
-    /// The nodes that can search for one that lacks a log: the readers, or else the data nodes that host all logs.
+    /// The nodes that can search for one that lacks a log: the readers, or else the data nodes that host all
+    /// logs.
     fn hosts_of_all_logs(&self) -> Vec<NodeId> {
         let peers = self.current_peers();
         let readers =
@@ -102,13 +108,15 @@ impl Node {
         ids.filter(|id| views.iter().all(|view| view.members.contains_key(id))).collect()
     }
 
-    /// Whether a read-only script that names a search command should run where the indexes are. Otherwise only its searches fail.
+    /// Whether a read-only script that names a search command should run where the indexes are. Otherwise
+    /// only its searches fail.
     pub(crate) fn runs_at_indexes(&self, command: &Command) -> bool {
         if !lacks_logs(self) || !self.hosts_of_all_logs().is_empty() {
             return true;
         }
 
-        // While the readers are down, a function still runs, because the search may be in another one of its library.
+        // While the readers are down, a function still runs, because the search may be in another one of its
+        // library.
         self.has_reader() && command.nested != Nested::Script(ScriptSource::Function)
     }
 
@@ -116,7 +124,8 @@ impl Node {
         self.cluster.view().members.values().any(|member| member.role == Role::Reader)
     }
 
-    /// Whether this node builds indexes that the other nodes may already have. Other builds happen on all nodes at once.
+    /// Whether this node builds indexes that the other nodes may already have. Other builds happen on all
+    /// nodes at once.
     fn builds_alone(&self) -> bool {
         let has_lacked_logs = &self.search.forwarder.has_lacked_logs;
         if has_lacked_logs.get() {
@@ -192,7 +201,8 @@ async fn forward_command(call: &Invocation) -> Result<Encoded, CommandError> {
     Ok(reply)
 }
 
-/// Checks the index and the permissions, so that a denial is in the ACL log of the client's node. The other node checks both at its cut.
+/// Checks the index and the permissions, so that a denial is in the ACL log of the client's node. The other
+/// node checks both at its cut.
 async fn check_here(call: &Invocation) -> Result<(), CommandError> {
     call.node.await_forwarded(&call.connection).await?;
     if Query::of(call).is_allowed() {
@@ -251,7 +261,8 @@ impl Job<'_> {
 
     async fn execute_at(&self, peer: NodeId, may_wait: bool) -> Result<Encoded, Failure> {
         let (node, connection) = (self.node, self.connection);
-        // Whether a drop has begun is unknown once it is sent, so a node that has just failed must not get it.
+        // Whether a drop has begun is unknown once it is sent, so a node that has just failed must not get
+        // it.
         let is_reached = node.replica.consensus().takes_searches(peer, self.kind == SearchKind::Drop).await;
         if !is_reached {
             return Err(Failure::Refused(NO_ANSWER));

@@ -8,7 +8,8 @@
 //! | `shortage` | whether the node lacks the memory for indexes to grow |
 //! | `left_out` | logs the documents that an index leaves out |
 //!
-//! No result depends on the timing of the background task, because [`Indexer::current`] queues every change that is left.
+//! No result depends on the timing of the background task, because [`Indexer::current`] queues every change
+//! that is left.
 
 mod database;
 mod indexes;
@@ -136,7 +137,8 @@ impl Indexer {
         })
     }
 
-    /// Waits until an index is built and its backlog is small, for up to `write-timeout`. A missing index is not an error.
+    /// Waits until an index is built and its backlog is small, for up to `write-timeout`. A missing index is
+    /// not an error.
     pub(crate) async fn ready(&self, node: &Node, db: usize, name: &[u8]) -> Result<(), CommandError> {
         let (mut deadline, mut has_waited) = (None, false);
         loop {
@@ -155,7 +157,8 @@ impl Indexer {
         }
     }
 
-    /// An index, with all changes of all logs in its queue. `None` if it does not exist. The keyspaces may be borrowed immutably.
+    /// An index, with all changes of all logs in its queue. `None` if it does not exist. The keyspaces may be
+    /// borrowed immutably.
     pub(crate) fn current(&self, node: &Node, db: usize, name: &[u8]) -> Result<Option<Index>, CommandError> {
         loop {
             let mut queued = Queued::Nothing;
@@ -176,7 +179,8 @@ impl Indexer {
         }
     }
 
-    /// Frees the indexes that grow too much while the node lacks memory. Whatever feeds an index without a pause calls this regularly.
+    /// Frees the indexes that grow too much while the node lacks memory. Whatever feeds an index without a
+    /// pause calls this regularly.
     pub(crate) fn limit_growth(&self, node: &Node) {
         let shortage = Shortage::of(node);
         if self.indexes.borrow_mut().limit_growth(shortage) {
@@ -184,7 +188,8 @@ impl Indexer {
         }
     }
 
-    /// A number that differs after a document of an index has changed or expired in any log, and after a rebuild.
+    /// A number that differs after a document of an index has changed or expired in any log, and after a
+    /// rebuild.
     pub(crate) fn version(&self, node: &Node, db: usize, name: &[u8]) -> Option<u64> {
         let changes =
             self.with_index(node, db, name, |database, number, logs| database.changes(number, logs));
@@ -219,8 +224,9 @@ enum SliceEnd {
     StepsUsed,
 }
 
-/// Whether the queued changes could take the node well above `maxmemory`. Eviction and the refusal of writes act on allocated memory, so
-/// they would come too late, and then with large errors in the estimates of what the queues will free.
+/// Whether the queued changes could take the node well above `maxmemory`. Eviction and the refusal of writes
+/// act on allocated memory, so they would come too late, and then with large errors in the estimates of what
+/// the queues will free.
 fn is_outrun(node: &Node) -> bool {
     let (limit, worst_case) =
         (node.config.own_maxmemory(), node.search.indexer.indexes.borrow().worst_case_bytes() as u64);
@@ -229,7 +235,8 @@ fn is_outrun(node: &Node) -> bool {
         && (node.process.memory)().saturating_sub(node.uncounted_memory()) + worst_case > limit
 }
 
-/// Starts or ends a write stall. One that has lasted a quarter of `write-timeout` ends until the next slice, so that no write starves.
+/// Starts or ends a write stall. One that has lasted a quarter of `write-timeout` ends until the next slice,
+/// so that no write starves.
 fn update_write_stall(node: &Node, is_needed: bool) {
     let stall = &node.search.indexer.write_stall;
     match stall.get() {
@@ -297,7 +304,8 @@ pub(crate) async fn run(node: Rc<Node>) {
         update_write_stall(&node, !matches!(end, SliceEnd::Idle) && is_outrun(&node));
         indexer.slice_ended.notify_waiters();
         match end {
-            // A huge field is read in one step. A write needs several turns of the event loop before the next one.
+            // A huge field is read in one step. A write needs several turns of the event loop before the next
+            // one.
             SliceEnd::TimeUsed if began.elapsed() > 10 * SLICE_MAX => clock::sleep(2 * SLICE_MAX).await,
             SliceEnd::TimeUsed => tokio::task::yield_now().await,
             SliceEnd::StepsUsed => clock::sleep(PAUSE).await,

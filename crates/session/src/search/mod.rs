@@ -1,4 +1,5 @@
-//! Search on a node: feeds the indexes of [`quorate_search`], and runs queries that see every acknowledged write.
+//! Search on a node: feeds the indexes of [`quorate_search`], and runs queries that see every acknowledged
+//! write.
 //!
 //! | module | contents |
 //! |---|---|
@@ -155,7 +156,8 @@ impl Node {
 
     /// The limit for the rows of one query, for its reply, and for all cursors together.
     fn search_bytes_max(&self) -> usize {
-        // A growing reply needs three times its size for a moment. Only an oversized `queue-memory-limit` allows more than this share.
+        // A growing reply needs three times its size for a moment. Only an oversized `queue-memory-limit`
+        // allows more than this share.
         let of_host = self.host_memory().map_or(usize::MAX, |bytes| (bytes / 8) as usize);
         (self.replica.memory().limit() / 4).min(of_host).min(OUTPUT_BYTES_MAX)
     }

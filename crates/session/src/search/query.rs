@@ -1,4 +1,5 @@
-//! FT.SEARCH, FT.AGGREGATE, FT.TAGVALS and FT.INFO. At a cut, a query is checked, parsed and queued behind all changes of its index.
+//! FT.SEARCH, FT.AGGREGATE, FT.TAGVALS and FT.INFO. At a cut, a query is checked, parsed and queued behind
+//! all changes of its index.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -23,7 +24,8 @@ use crate::node::Node;
 const INFO_WAIT: Duration = Duration::from_millis(100);
 /// The pause before another cut, if a backfill began before the last one.
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
-/// A transaction or script stops all other commands, so it runs the earlier queries of its index only for this long.
+/// A transaction or script stops all other commands, so it runs the earlier queries of its index only for
+/// this long.
 const BLOCKED_MAX: Duration = Duration::from_millis(500);
 /// A parsed query up to this size is queued even while memory is short.
 const SMALL_QUERY_BYTES: usize = 64 << 10;
@@ -31,7 +33,8 @@ const SMALL_QUERY_BYTES: usize = 64 << 10;
 const SHOWN_BYTES: usize = 128;
 
 const STALLS_NODE: CommandError = CommandError::fixed(
-    "Timeout limit was reached: a transaction or script may search for half of write-timeout, because other clients wait meanwhile",
+    "Timeout limit was reached: a transaction or script may search for half of write-timeout, because other \
+     clients wait meanwhile",
 );
 pub(super) const BLOCKED: CommandError =
     CommandError::fixed("TRYAGAIN a long query uses the index, and this one cannot wait any longer");
@@ -209,7 +212,8 @@ fn schedule(call: &Rc<Invocation>) -> Result<Pending<Encoded>, CommandError> {
     })
 }
 
-/// Executes a query of a transaction or a script without a pause, and returns its encoded reply. The caller must be at a cut.
+/// Executes a query of a transaction or a script without a pause, and returns its encoded reply. The caller
+/// must be at a cut.
 pub(crate) fn execute_now(
     node: &Node,
     connection: &Connection,

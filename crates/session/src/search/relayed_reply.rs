@@ -1,7 +1,8 @@
 //! The reply of a transaction or script that another node has executed.
 //!
-//! Only the client's node can execute steps such as CLIENT GETNAME. The other node therefore leaves their replies out, and appends their
-//! places: the offset and the number of each step, and then the count, all as little-endian 64-bit integers.
+//! Only the client's node can execute steps such as CLIENT GETNAME. The other node therefore leaves their
+//! replies out, and appends their places: the offset and the number of each step, and then the count, all as
+//! little-endian 64-bit integers.
 
 use quorate_keyspace::{CommandError, Host, NO_MEMORY_FOR_REPLY, Reply};
 use quorate_replica::Client as _;

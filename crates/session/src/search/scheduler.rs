@@ -1,4 +1,5 @@
-//! Runs the queries of all clients on the executor, one slice at a time (R20). No query depends on its session for progress.
+//! Runs the queries of all clients on the executor, one slice at a time (R20). No query depends on its
+//! session for progress.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -20,7 +21,8 @@ const SLICE: Duration = Duration::from_millis(1);
 const SLICE_STEPS: usize = 64;
 /// A query is long after this many steps of its own.
 const SHORT_STEPS: usize = 32;
-/// Only this many queries have begun, and this many long ones continue, at a time. That bounds the memory of their rows.
+/// Only this many queries have begun, and this many long ones continue, at a time. That bounds the memory of
+/// their rows.
 const BEGUN_QUERIES_MAX: usize = 128;
 const LONG_QUERIES_MAX: usize = 4;
 /// A short query that holds at most this much continues while the queries lack memory.
@@ -32,7 +34,8 @@ pub(super) const CLIENT_GONE: CommandError =
     CommandError::fixed("ERR the query was ended, because its client has closed the connection");
 const BEHIND: CommandError = CommandError::fixed("LOADING the index is far behind the writes on this node");
 pub(super) const NO_MEMORY: CommandError = CommandError::fixed(
-    "OVERLOADED the searches on this node hold more than queue-memory-limit or search-memory-limit allows: retry, or select fewer rows",
+    "OVERLOADED the searches on this node hold more than queue-memory-limit or search-memory-limit allows: \
+     retry, or select fewer rows",
 );
 
 enum Progress {
@@ -55,8 +58,8 @@ pub(super) struct Scheduler {
     long_queries: Rc<()>,
 }
 
-/// Runs a step, and fails a query whose own steps have taken longer than `timeout`. Zero is no limit. A query that needs more than a
-/// slice or much memory also fails while all queries together hold too much memory.
+/// Runs a step, and fails a query whose own steps have taken longer than `timeout`. Zero is no limit. A query
+/// that needs more than a slice or much memory also fails while all queries together hold too much memory.
 pub(super) fn timed_step<T>(
     node: &Node,
     spent: &Cell<Duration>,
@@ -72,7 +75,8 @@ pub(super) fn timed_step<T>(
     if matches!(step, Step::Running) && !timeout.is_zero() && spent.get() > timeout {
         node.search.timeouts.update(|n| n + 1);
         return Step::Done(Err(CommandError::new(format!(
-            "Timeout limit was reached: the query ran for more than {} ms. Narrow it, or raise TIMEOUT or search-timeout",
+            "Timeout limit was reached: the query ran for more than {} ms. Narrow it, or raise TIMEOUT or \
+             search-timeout",
             timeout.as_millis()
         ))));
     }
@@ -100,7 +104,8 @@ impl<T> Pending<T> {
     }
 }
 
-/// Schedules a query, which ends early if its session drops `call`. `finish` converts its output on the executor.
+/// Schedules a query, which ends early if its session drops `call`. `finish` converts its output on the
+/// executor.
 pub(super) fn submit<T: 'static, R: 'static>(
     call: &Rc<Invocation>,
     mut search: Search<T>,

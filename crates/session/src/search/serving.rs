@@ -1,6 +1,7 @@
 //! Executes the searches that other nodes [forward](super::forwarding). They are never forwarded again.
 //!
-//! Requests and replies travel in chunks, because their connection also carries heartbeats. The caller polls for the reply.
+//! Requests and replies travel in chunks, because their connection also carries heartbeats. The caller polls
+//! for the reply.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -173,7 +174,8 @@ async fn execute(node: &Rc<Node>, search: ForwardedSearch) -> Result<Encoded, Co
     }
 }
 
-/// Tells the caller whether another node might not have failed. An error of a request that has had an effect is `UNKNOWN`.
+/// Tells the caller whether another node might not have failed. An error of a request that has had an effect
+/// is `UNKNOWN`.
 fn response_for(node: &Node, error: &CommandError) -> SearchResponse {
     let text = error.text().to_owned();
     let has_code = |codes: &[&str]| codes.iter().any(|code| text.starts_with(code));

@@ -1,9 +1,10 @@
 //! Applies a node's startup configuration to the cluster.
 //!
-//! Cluster-wide parameters and users are stored in the log. The node that bootstraps the cluster writes its own configuration there. From
-//! then on the cluster's values win, and a starting node warns about each setting that differs. [`super::changes`] applies the settings
-//! that the operator has changed since the last start. A node that is configured with a password sets it on a cluster that has none, unless
-//! it has just joined.
+//! Cluster-wide parameters and users are stored in the log. The node that bootstraps the cluster writes its
+//! own configuration there. From then on the cluster's values win, and a starting node warns about each
+//! setting that differs. [`super::changes`] applies the settings that the operator has changed since the last
+//! start. A node that is configured with a password sets it on a cluster that has none, unless it has just
+//! joined.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ pub(crate) fn logged_value(name: &str, value: String) -> String {
     if is_password { format!("#{}", password_hash(value.as_bytes())) } else { value }
 }
 
-/// The cluster-wide parameters that this node was started with. A `user default` line overrides `requirepass`.
+/// The cluster-wide parameters that this node was started with. A `user default` line overrides
+/// `requirepass`.
 pub(crate) fn configured_parameters(config: &Config) -> Vec<(&'static str, String)> {
     let has_default = config.users().iter().any(|user| user.name == DEFAULT_USER);
     let mut given = config.explicit_cluster_values();
@@ -65,8 +67,8 @@ async fn create_user(replica: &Replica, user: &UserLine) {
     }
 }
 
-/// Bootstraps a new cluster before the first client: writes the users, the cluster secret and the configured parameters. A single entry
-/// completes the bootstrap, so an interrupted node repeats all of it.
+/// Bootstraps a new cluster before the first client: writes the users, the cluster secret and the configured
+/// parameters. A single entry completes the bootstrap, so an interrupted node repeats all of it.
 pub(crate) async fn bootstrap_cluster(env: &Env, replica: &Replica, config: &Config) {
     let (given, users) = (configured_parameters(config), config.users());
     while replica.with_keyspace(|k| k.cluster_id().is_none()) {
@@ -74,7 +76,8 @@ pub(crate) async fn bootstrap_cluster(env: &Env, replica: &Replica, config: &Con
             clock::sleep(Duration::from_millis(5)).await;
             continue;
         }
-        // After a restart the log may contain the bootstrap entry, and later ACL changes, that are not applied yet.
+        // After a restart the log may contain the bootstrap entry, and later ACL changes, that are not
+        // applied yet.
         if !replica.consensus().identity().is_new()
             && (timeout(CATCH_UP_TIMEOUT, replica.catch_up()).await.is_err()
                 || replica.with_keyspace(|k| k.cluster_id().is_some()))
@@ -100,19 +103,21 @@ pub(crate) async fn bootstrap_cluster(env: &Env, replica: &Replica, config: &Con
     }
 }
 
-/// Reconciles this node's configuration with the cluster's, after the node has caught up and before it serves clients.
+/// Reconciles this node's configuration with the cluster's, after the node has caught up and before it serves
+/// clients.
 pub(crate) async fn reconcile_settings(node: &Rc<Node>) {
     let identity = node.replica.consensus().identity();
     let has_joined = identity.is_new() && !identity.is_founder();
     if node.access.users().allows_anonymous() && asks_for_password(&node.config) {
         if !node.replica.with_keyspace(quorate_keyspace::Keyspace::owns_users) {
             tracing::error!(
-                "this node was given a password, but its group has none: set requirepass in the primary region"
+                "this node was given a password, but its group has none: set requirepass in the primary \
+                 region"
             );
         } else if has_joined {
             tracing::error!(
-                "this node was given a password, but the cluster that it has joined has none: set one on all nodes with CONFIG SET \
-                 requirepass"
+                "this node was given a password, but the cluster that it has joined has none: set one on all \
+                 nodes with CONFIG SET requirepass"
             );
         } else {
             set_cluster_password(node).await;
@@ -162,7 +167,8 @@ pub(crate) fn asks_for_password(config: &Config) -> bool {
     !configured_users(config).allows_anonymous()
 }
 
-/// Sets this node's configured password on a cluster that has none. Missing users are created first, so that no client is locked out.
+/// Sets this node's configured password on a cluster that has none. Missing users are created first, so that
+/// no client is locked out.
 async fn set_cluster_password(node: &Rc<Node>) {
     let (config, replica) = (&node.config, &node.replica);
     let mut logged = String::new();
@@ -190,7 +196,8 @@ async fn set_cluster_password(node: &Rc<Node>) {
         let answer = String::from_utf8_lossy(&answer).trim().to_owned();
         if answer.starts_with('-') && answer != logged {
             tracing::warn!(
-                "the cluster has no password yet, and clients must wait until this node has set its own; the last attempt failed: {answer}"
+                "the cluster has no password yet, and clients must wait until this node has set its own; the \
+                 last attempt failed: {answer}"
             );
             logged = answer;
         }
@@ -199,7 +206,8 @@ async fn set_cluster_password(node: &Rc<Node>) {
         }
     }
     tracing::warn!(
-        "the cluster had no password: this node's password (requirepass, or the line of user default) now applies on all nodes"
+        "the cluster had no password: this node's password (requirepass, or the line of user default) now \
+         applies on all nodes"
     );
 }
 
@@ -213,8 +221,8 @@ fn differences(config: &Config, users: &Arc<Acl>) -> Vec<String> {
                 users.default_user().line().split(|byte| *byte == b' ').any(|word| word == hash.as_bytes());
             if !value.is_empty() && !has_it {
                 notes.push(
-                    "requirepass in this node's settings is not the password of the cluster, and is ignored: CONFIG SET requirepass \
-                     changes it on all nodes"
+                    "requirepass in this node's settings is not the password of the cluster, and is ignored: \
+                     CONFIG SET requirepass changes it on all nodes"
                         .to_owned(),
                 );
             }
@@ -231,7 +239,8 @@ fn differences(config: &Config, users: &Arc<Acl>) -> Vec<String> {
             _ => "it was fixed when the cluster was created".to_owned(),
         };
         notes.push(format!(
-            "{name} is {value:?} in this node's settings and {present:?} in the cluster, whose value applies: {way}"
+            "{name} is {value:?} in this node's settings and {present:?} in the cluster, whose value \
+             applies: {way}"
         ));
     }
     let made = configured_users(config);
@@ -239,7 +248,8 @@ fn differences(config: &Config, users: &Arc<Acl>) -> Vec<String> {
         let line = |users: &Acl| users.get(&user.name).map(|user| user.line());
         if line(&made) != line(users) {
             notes.push(format!(
-                "user {} in this node's settings differs from the cluster's definition, which applies: ACL SETUSER changes it on all nodes",
+                "user {} in this node's settings differs from the cluster's definition, which applies: ACL \
+                 SETUSER changes it on all nodes",
                 String::from_utf8_lossy(&user.name)
             ));
         }

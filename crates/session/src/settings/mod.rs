@@ -14,8 +14,8 @@ use crate::node::Node;
 use initial::logged_value;
 
 pub(crate) const NO_PASSWORD_TO_KEEP: CommandError = CommandError::fixed(
-    "ERR CONFIG SET failed (possibly related to argument 'requirepass') - '(set)' is what CONFIG GET shows in place of a \
-     password, and there is none",
+    "ERR CONFIG SET failed (possibly related to argument 'requirepass') - '(set)' is what CONFIG GET shows \
+     in place of a password, and there is none",
 );
 
 pub(crate) fn shown_password(node: &Node) -> &'static str {
@@ -28,7 +28,8 @@ pub(crate) fn shown_password(node: &Node) -> &'static str {
 pub(crate) fn check_shards(node: &Node, count: usize) -> Result<(), CommandError> {
     if count > 1 && !node.replica.with_keyspace(|k| k.level().supports_shards) {
         return Err(CommandError::fixed(
-            "ERR several shards need a newer cluster version: start all nodes with this release, then QUORATE UPGRADE NOW",
+            "ERR several shards need a newer cluster version: start all nodes with this release, then \
+             QUORATE UPGRADE NOW",
         ));
     }
     Ok(())

@@ -1,7 +1,8 @@
 //! Availability accounting. An outage is a period in which some shard served no node.
 //!
-//! Every node issues linearizable reads periodically, so it knows when reads last succeeded. When they succeed again, the leader
-//! records the outage in the log. All nodes therefore report the same figures, including periods in which no node was running.
+//! Every node issues linearizable reads periodically, so it knows when reads last succeeded. When they
+//! succeed again, the leader records the outage in the log. All nodes therefore report the same figures,
+//! including periods in which no node was running.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,12 +11,14 @@ use quorate_env::{clock, wall_ms};
 
 use crate::node::Node;
 
-/// The replicated setting `outage.BEGIN` stores an outage's duration in milliseconds. BEGIN is its start in Unix milliseconds.
+/// The replicated setting `outage.BEGIN` stores an outage's duration in milliseconds. BEGIN is its start in
+/// Unix milliseconds.
 const PREFIX: &str = "outage.";
 /// The replicated setting that stores when accounting started. It is absent in a new or restored cluster.
 const SINCE: &str = "outages.since";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A read may be late by this much, or by a third of the minimum election timeout if that is longer, before the gap is an outage.
+/// A read may be late by this much, or by a third of the minimum election timeout if that is longer, before
+/// the gap is an outage.
 const LATENESS_MAX: Duration = Duration::from_millis(50);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// How often the node saves the time of its last successful read, for its next start.
@@ -55,8 +58,8 @@ impl Downtime {
     }
 }
 
-/// Background task: records outages. `served_ms` is the time of the last successful read before this start. `keep` is called periodically
-/// to persist that time.
+/// Background task: records outages. `served_ms` is the time of the last successful read before this start.
+/// `keep` is called periodically to persist that time.
 pub async fn record_outages(node: Rc<Node>, served_ms: Option<u64>, keep: impl Fn(u64)) {
     let before_start = node.replica.time_before_start();
     let mut served = served_ms.unwrap_or_default().max(before_start);
@@ -76,7 +79,8 @@ pub async fn record_outages(node: Rc<Node>, served_ms: Option<u64>, keep: impl F
                     seconds = lasted as f64 / 1000.0,
                     "the cluster is available again after an outage"
                 );
-                // While this loop waited for a slow write, it would miss reads, and take that for the next outage.
+                // While this loop waited for a slow write, it would miss reads, and take that for the next
+                // outage.
                 let node = node.clone();
                 tokio::task::spawn_local(async move {
                     write(&node, format!("{PREFIX}{served:013}"), lasted).await;
@@ -120,7 +124,8 @@ impl Node {
         usual + LATENESS_MAX.max(self.config.election_timeout_min() / 3)
     }
 
-    /// The recorded outages, each as its start in Unix milliseconds and its duration. Must not be called during apply.
+    /// The recorded outages, each as its start in Unix milliseconds and its duration. Must not be called
+    /// during apply.
     #[must_use]
     pub fn outages(&self) -> Vec<(u64, u64)> {
         self.replica.with_keyspace(|k| {

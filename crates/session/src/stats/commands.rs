@@ -12,7 +12,8 @@ pub(crate) struct CommandStats {
     /// As INFO shows it: `config|get`.
     pub(crate) name: &'static str,
     pub(crate) family: &'static str,
-    /// Whether calls go to the audit log, because the command changes users, settings or members, or affects much data at once.
+    /// Whether calls go to the audit log, because the command changes users, settings or members, or affects
+    /// much data at once.
     pub(crate) is_audited: bool,
     pub(crate) calls: Cell<u64>,
     pub(crate) nanos: Cell<u64>,
@@ -65,7 +66,8 @@ const EMPTY: (usize, u16) = (0, u16::MAX);
 #[derive(Debug)]
 pub(crate) struct Commands {
     stats: Vec<CommandStats>,
-    /// An open-addressing hash table from the address of a command's table entry to its index in `stats`. It is on the hot path.
+    /// An open-addressing hash table from the address of a command's table entry to its index in `stats`. It
+    /// is on the hot path.
     buckets: Vec<(usize, u16)>,
 }
 
@@ -133,7 +135,8 @@ impl Commands {
         families
     }
 
-    /// The latency histogram of each command family. Samples are recorded only while `latency-tracking` is on.
+    /// The latency histogram of each command family. Samples are recorded only while `latency-tracking` is
+    /// on.
     pub(crate) fn times(&self) -> BTreeMap<&'static str, Histogram> {
         let mut families: BTreeMap<&'static str, Histogram> = BTreeMap::new();
         for stats in &self.stats {

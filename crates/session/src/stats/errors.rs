@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// The maximum number of kinds. Scripts can raise arbitrary errors, so beyond this the statistics are disabled.
+/// The maximum number of kinds. Scripts can raise arbitrary errors, so beyond this the statistics are
+/// disabled.
 const KINDS_MAX: usize = 128;
 /// An error with a longer first word counts as `ERR`.
 const KIND_BYTES_MAX: usize = 32;

@@ -1,6 +1,8 @@
-//! The measurements of HOTKEYS: the execution time and the network traffic of each key, between START and STOP.
+//! The measurements of HOTKEYS: the execution time and the network traffic of each key, between START and
+//! STOP.
 //!
-//! The [key sampler](super::key_sampler) is always on, and counts commands before they run. It knows neither their time nor their replies.
+//! The [key sampler](super::key_sampler) is always on, and counts commands before they run. It knows neither
+//! their time nor their replies.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The statistics that one I/O thread collects. Threads share no counter, so they do not contend for cache lines (R126).
+//! The statistics that one I/O thread collects. Threads share no counter, so they do not contend for cache
+//! lines (R126).
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};

@@ -13,8 +13,8 @@ use crate::node::Node;
 /// Shown in place of a client address.
 const JOB: &str = "job";
 
-/// The callback for the reports of each entry. Every replica executes a job, and the leader of its shard reports it. What the node
-/// replays at startup was reported in an earlier run.
+/// The callback for the reports of each entry. Every replica executes a job, and the leader of its shard
+/// reports it. What the node replays at startup was reported in an earlier run.
 pub(crate) fn callback(node: Rc<OnceCell<Weak<Node>>>) -> Rc<dyn Fn(EntryReports)> {
     Rc::new(move |EntryReports { reported, is_leader, predates_start }| {
         if let Some(node) = node.get().and_then(Weak::upgrade) {
@@ -30,7 +30,8 @@ pub(crate) fn report(node: &Node, reported: Reported, with_jobs: bool) {
             Report::Removed { db, key } => tracing::error!(
                 db,
                 key = %key.escape_ascii(),
-                "a command that panicked left this key damaged, and the key was removed. See docs/operations/runbooks/internal-error.md"
+                "a command that panicked left this key damaged, and the key was removed. See \
+                 docs/operations/runbooks/internal-error.md"
             ),
             _ if !with_jobs => {}
             Report::Audited { user, line, outcome, .. } => audit(&user, &JOB, &line, &outcome),

@@ -7,7 +7,8 @@ use quorate_replica::{Args, HotKeySample};
 
 use crate::node::Node;
 
-/// The target number of samples per second. If traffic rises within a second, the gap doubles after each this many samples.
+/// The target number of samples per second. If traffic rises within a second, the gap doubles after each this
+/// many samples.
 const PER_SECOND: u32 = 100;
 const GAP_MAX: u32 = 1 << 20;
 
@@ -31,7 +32,8 @@ impl Node {
         }
     }
 
-    /// Like [`Self::sample`] for each of `count` commands. It takes from `commands` only up to the last sample.
+    /// Like [`Self::sample`] for each of `count` commands. It takes from `commands` only up to the last
+    /// sample.
     pub(crate) fn sample_among<'a>(&self, mut count: usize, mut commands: impl Iterator<Item = Args<'a>>) {
         let left = &self.sampler.left;
         while count > left.get() as usize {

@@ -1,4 +1,5 @@
-//! Finds the keys with the greatest total weight in bounded memory, by the Space-Saving algorithm (Metwally, Agrawal and El Abbadi, 2005).
+//! Finds the keys with the greatest total weight in bounded memory, by the Space-Saving algorithm (Metwally,
+//! Agrawal and El Abbadi, 2005).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,5 @@
-//! Nodes at the same applied index have the same digest (R10). The digest covers every entry, effect and reply, so equal digests also mean
-//! equal logs.
+//! Nodes at the same applied index have the same digest (R10). The digest covers every entry, effect and
+//! reply, so equal digests also mean equal logs.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,8 @@ impl Digests {
         ))
     }
 
-    /// Forgets the digests after `index`. Under `everysec` those entries may be lost with the machines that had them, and replaced.
+    /// Forgets the digests after `index`. Under `everysec` those entries may be lost with the machines that
+    /// had them, and replaced.
     pub fn forget_after(&mut self, index: u64) {
         self.by_index.split_off(&(index + 1));
     }

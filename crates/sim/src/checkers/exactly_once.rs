@@ -16,7 +16,8 @@ pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
         let value = seen.value.unwrap_or(0);
         if !(least..=most).contains(&value) {
             return Err(format!(
-                "{key} is {value} on node {}: {least} increments were acknowledged, {most} may have been applied",
+                "{key} is {value} on node {}: {least} increments were acknowledged, {most} may have been \
+                 applied",
                 seen.node
             ));
         }

@@ -2,7 +2,8 @@
 
 use super::{History, Operation};
 
-/// Checks keys that are written once, with a TTL: after one read finds the key gone, no later read returns its value.
+/// Checks keys that are written once, with a TTL: after one read finds the key gone, no later read returns
+/// its value.
 pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
     let mut writes = history.calls_of(key).filter(|call| call.act != Operation::Get);
     let (Some(write), None) = (writes.next(), writes.next()) else { return Ok(()) };

@@ -3,8 +3,8 @@
 use super::{Call, History, Operation};
 use crate::history::{Action, Op, check_register};
 
-/// Checks a key that is used as a register. [`super::session_reads`] covers READONLY reads, [`super::expiry`] keys with a TTL, and
-/// [`super::exactly_once`] counters.
+/// Checks a key that is used as a register. [`super::session_reads`] covers READONLY reads, [`super::expiry`]
+/// keys with a TTL, and [`super::exactly_once`] counters.
 pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
     if history.expires(key) || history.is_counter(key) {
         return Ok(());

@@ -1,9 +1,10 @@
 //! Checkers for Quorate's guarantees, one module each.
 //!
-//! A [`History`] has the clients' [`Call`]s and the final value of each key on each node ([`FinalValue`]). It is checked by `linearizable`,
-//! `lost`, `exactly_once`, `honest_errors`, `program_order`, `session_reads`, `silent_corruption` and `expiry`.
-//! [`SimCluster`](crate::SimCluster) runs `digests`, `leaders` and `right_time` while the cluster is running. `tests/injected.rs` validates
-//! each checker with injected bugs that it must catch.
+//! A [`History`] has the clients' [`Call`]s and the final value of each key on each node ([`FinalValue`]). It
+//! is checked by `linearizable`, `lost`, `exactly_once`, `honest_errors`, `program_order`, `session_reads`,
+//! `silent_corruption` and `expiry`. [`SimCluster`](crate::SimCluster) runs `digests`, `leaders` and
+//! `right_time` while the cluster is running. `tests/injected.rs` validates each checker with injected bugs
+//! that it must catch.
 
 mod digests;
 mod exactly_once;
@@ -46,7 +47,8 @@ pub enum Promise {
     NoSilentCorruption,
     /// A key that was seen expired never comes back (R2).
     ExpiryStays,
-    /// A lock, lease or job claim is exclusive for its stated duration, and unfinished work is delivered again (R59 to R81).
+    /// A lock, lease or job claim is exclusive for its stated duration, and unfinished work is delivered
+    /// again (R59 to R81).
     Claims,
     /// The log's time follows the clocks of the majority of machines (R66).
     RightTime,
@@ -56,27 +58,35 @@ pub enum Promise {
     OneLeader,
     /// A tracking client never caches a value older than the state that its connection has seen (R18).
     FreshCaches,
-    /// Pub/Sub messages arrive in their publisher's order, at most once, and not before the publisher's writes (R18).
+    /// Pub/Sub messages arrive in their publisher's order, at most once, and not before the publisher's
+    /// writes (R18).
     Messages,
     /// An ACL change takes effect at the same log entry on every node.
     Users,
-    /// The health that a node reports, of itself and of others, matches what a client would experience (R108).
+    /// The health that a node reports, of itself and of others, matches what a client would experience
+    /// (R108).
     AccurateHealth,
-    /// A snapshot shows one moment, the same on every node, with every write that was acknowledged before it opened.
+    /// A snapshot shows one moment, the same on every node, with every write that was acknowledged before it
+    /// opened.
     AsOf,
     /// A node of the standby region shows the state after some log entry.
     Prefix,
-    /// Two regions never serve at once, unless an operator takes over without an arbiter. Fencing tokens grow even then.
+    /// Two regions never serve at once, unless an operator takes over without an arbiter. Fencing tokens grow
+    /// even then.
     OneWriter,
-    /// A takeover loses no write that was confirmed or reported as stored, and the writes that it loses are saved in a file.
+    /// A takeover loses no write that was confirmed or reported as stored, and the writes that it loses are
+    /// saved in a file.
     HonestRpo,
-    /// Active-active regions end with the same keys and without histories, and never show a part of a transaction.
+    /// Active-active regions end with the same keys and without histories, and never show a part of a
+    /// transaction.
     Converged,
-    /// An acknowledged write in an active-active region is there, was replaced by a write that had seen it, or is listed as a conflict.
+    /// An acknowledged write in an active-active region is there, was replaced by a write that had seen it,
+    /// or is listed as a conflict.
     Accounted,
     /// Fencing tokens grow and no `ONCE` session is issued twice, in any sequence of timelines.
     TokensGrow,
-    /// A restore has every write that was acknowledged before the time up to which the backups are reported as complete.
+    /// A restore has every write that was acknowledged before the time up to which the backups are reported
+    /// as complete.
     Restorable,
     /// The cluster serves writes and reads again after the faults end.
     Heals,
@@ -201,7 +211,8 @@ impl Call {
     }
 }
 
-/// The number in a reply: an integer, or a string that starts with one. A malformed value yields 0, which is never written.
+/// The number in a reply: an integer, or a string that starts with one. A malformed value yields 0, which is
+/// never written.
 #[must_use]
 pub fn number(reply: &Value) -> Option<u64> {
     match reply {

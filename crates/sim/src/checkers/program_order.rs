@@ -2,7 +2,8 @@
 
 use super::{Call, History};
 
-/// Checks keys that only one connection uses: each GET returns the preceding SET, and each reply belongs to its command.
+/// Checks keys that only one connection uses: each GET returns the preceding SET, and each reply belongs to
+/// its command.
 pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
     let mut calls = history.calls_of(key).peekable();
     let Some(client) = calls.peek().map(|call| call.client) else { return Ok(()) };

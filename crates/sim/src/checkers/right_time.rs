@@ -1,6 +1,7 @@
 //! One badly skewed clock does not move the log's time (R66).
 
-/// The tolerated error of the log's time. Nodes do not correct a skew of up to 1 s, and clocks may also drift.
+/// The tolerated error of the log's time. Nodes do not correct a skew of up to 1 s, and clocks may also
+/// drift.
 const SKEW_MAX_MS: u64 = 2_000;
 
 /// The wall clocks of all machines, in Unix milliseconds.
@@ -30,7 +31,8 @@ impl Clocks {
         }
     }
 
-    /// Checks that the leader's timestamp is neither ahead nor behind. Valid only while all nodes are reachable.
+    /// Checks that the leader's timestamp is neither ahead nor behind. Valid only while all nodes are
+    /// reachable.
     pub fn check_leader_time(&self, n: usize, now_ms: u64) -> Result<(), String> {
         match self.median() {
             Some(right) if now_ms.abs_diff(right) > SKEW_MAX_MS => {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::History;
 
-/// Checks keys that are written with increasing values, by one connection at a time. A READONLY read may be stale, but is never older than
-/// what its connection has written or read.
+/// Checks keys that are written with increasing values, by one connection at a time. A READONLY read may be
+/// stale, but is never older than what its connection has written or read.
 pub(super) fn check(history: &History, key: &str) -> Result<(), String> {
     let written: Vec<u64> = history.calls_of(key).filter_map(|call| call.written()).collect();
     if history.expires(key) || history.is_counter(key) || !written.is_sorted() {

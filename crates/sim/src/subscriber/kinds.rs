@@ -80,7 +80,8 @@ pub struct Record {
     pub log_messages: Vec<u64>,
     /// The messages that it published.
     pub published: Vec<Published>,
-    /// Change messages and keyspace notifications, in order. Recorded only by subscribers of the change channel.
+    /// Change messages and keyspace notifications, in order. Recorded only by subscribers of the change
+    /// channel.
     pub notices: Vec<Notice>,
     /// How often its whole cache was invalidated.
     pub full_invalidations: u64,

@@ -1,8 +1,10 @@
-//! A client that caches values with client tracking and subscribes to Pub/Sub channels (R18). `kinds` has its configuration and history.
+//! A client that caches values with client tracking and subscribes to Pub/Sub channels (R18). `kinds` has its
+//! configuration and history.
 //!
-//! It writes and deletes keys with scripts that number all changes from one counter, so each value is the number of the change that wrote
-//! it: see [`check_cached`](quorate_checkers::check_cached). From replies and messages it tracks the newest state that its connection has seen.
-//! It pipelines only the commands of one step, and waits for their replies before the next step.
+//! It writes and deletes keys with scripts that number all changes from one counter, so each value is the
+//! number of the change that wrote it: see [`check_cached`](quorate_checkers::check_cached). From replies and
+//! messages it tracks the newest state that its connection has seen. It pipelines only the commands of one
+//! step, and waits for their replies before the next step.
 
 mod kinds;
 
@@ -114,8 +116,8 @@ pub struct Subscriber {
     follows_log: bool,
     /// See [`Self::sharded`].
     is_sharded: bool,
-    /// Cached keys that a reply has shown to be stale. Each has the number of replies that may still precede its invalidation, and the
-    /// violation to report otherwise.
+    /// Cached keys that a reply has shown to be stale. Each has the number of replies that may still precede
+    /// its invalidation, and the violation to report otherwise.
     awaited_invalidations: BTreeMap<String, (usize, Violation)>,
     record: Record,
 }
@@ -223,8 +225,8 @@ impl Subscriber {
         self.note(Notice::Gap);
     }
 
-    /// Sets whether the cluster has several shards. There a read of a locked key goes through the log, so the invalidations of the same
-    /// entry arrive just after its reply.
+    /// Sets whether the cluster has several shards. There a read of a locked key goes through the log, so the
+    /// invalidations of the same entry arrive just after its reply.
     #[must_use]
     pub fn sharded(self, is_sharded: bool) -> Self {
         Self { is_sharded, ..self }
@@ -246,7 +248,8 @@ impl Subscriber {
         self.read(key, true);
     }
 
-    /// Reads a key to compare it with the cached value. The read is not cached if the tracking mode allows that.
+    /// Reads a key to compare it with the cached value. The read is not cached if the tracking mode allows
+    /// that.
     pub fn compare(&mut self, key: &str) {
         self.read(key, false);
     }
@@ -343,7 +346,8 @@ impl Subscriber {
         self.pending.push_back(pending);
     }
 
-    /// Processes what has arrived. Fails if a cached value differs from the node's reply and was not invalidated.
+    /// Processes what has arrived. Fails if a cached value differs from the node's reply and was not
+    /// invalidated.
     pub fn poll(&mut self, now: Duration) -> Result<(), Violation> {
         while let Some(incoming) = self.client.receive() {
             match incoming {
@@ -409,7 +413,8 @@ impl Subscriber {
         self.note(Notice::Event { event, key });
     }
 
-    /// Records a notice, but only once all subscriptions are confirmed: until then, related notices may be missing.
+    /// Records a notice, but only once all subscriptions are confirmed: until then, related notices may be
+    /// missing.
     fn note(&mut self, notice: Notice) {
         let listens = self.options.subscriptions.contains(&Subscription::Channel(CHANGES));
         if listens && self.follows_log && self.has_subscribed && self.unconfirmed == 0 {
@@ -477,7 +482,8 @@ impl Subscriber {
         Ok(())
     }
 
-    /// Caches a read through the log. It may be older than an invalidated value, because order within an entry is not guaranteed.
+    /// Caches a read through the log. It may be older than an invalidated value, because order within an
+    /// entry is not guaranteed.
     fn on_read_in_log(&mut self, key: String, answer: &[Value], now: Duration) {
         let (since, value) = state_and_value(answer);
         self.note_value(&key, value);
@@ -500,8 +506,8 @@ impl Subscriber {
         self.known = self.known.max(own);
         if state < self.known {
             let what = format!(
-                "client {} of node {} ({:?}) read state {state} at {now:?}, although it had seen state {} in an earlier write, read \
-                 or message",
+                "client {} of node {} ({:?}) read state {state} at {now:?}, although it had seen state {} in \
+                 an earlier write, read or message",
                 self.id, self.node, self.options, self.known
             );
             return Err(Violation::new(Promise::FreshCaches, what));
@@ -509,8 +515,8 @@ impl Subscriber {
         self.known = state;
         if let Some(copy) = self.copies.get(&key).filter(|copy| copy.value != value) {
             let what = format!(
-                "client {} of node {} ({:?}) has cached {:?} for {key} since {:?}; its node returned {value:?} at {now:?} without \
-                 an invalidation",
+                "client {} of node {} ({:?}) has cached {:?} for {key} since {:?}; its node returned \
+                 {value:?} at {now:?} without an invalidation",
                 self.id, self.node, self.options, copy.value, copy.at
             );
             let violation = Violation::new(Promise::FreshCaches, what);

@@ -54,7 +54,8 @@ pub(crate) fn deaf_leader(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2, 3])
 }
 
-/// A follower does not learn the outcome of its write. The other nodes take snapshots and restart from them; then it retries the write.
+/// A follower does not learn the outcome of its write. The other nodes take snapshots and restart from them;
+/// then it retries the write.
 pub(crate) fn resent_over_a_snapshot(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, snapshots());
     let [leader, other, origin] = lab.roles()[..] else { unreachable!("three nodes") };
@@ -132,9 +133,10 @@ pub(crate) fn leader_ahead_dies(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2, 3])
 }
 
-/// A follower's write is long on its way to the leader. Another node leads meanwhile, and refuses the write because it is
-/// about to hand leadership back; the follower has applied an entry of its term by then, and gives the write up as NOT
-/// applied. When the first node leads again, what was sent to it first arrives, two terms later.
+/// A follower's write is long on its way to the leader. Another node leads meanwhile, and refuses the write
+/// because it is about to hand leadership back; the follower has applied an entry of its term by then, and
+/// gives the write up as NOT applied. When the first node leads again, what was sent to it first arrives, two
+/// terms later.
 pub(crate) fn write_arrives_two_terms_later(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default().with("write-timeout", "400"));
     let [first, second, origin] = lab.roles()[..] else { unreachable!("three nodes") };
@@ -149,7 +151,8 @@ pub(crate) fn write_arrives_two_terms_later(seed: u64) -> Vec<Violation> {
     lab.block(first, second);
     lab.block(first, origin);
     lab.ask_to_hand_over(back, first);
-    // After an election timeout, the second node would lead again and accept the write. So its clock runs slowly meanwhile.
+    // After an election timeout, the second node would lead again and accept the write. So its clock runs
+    // slowly meanwhile.
     let machine = lab.c.machine(second);
     lab.c.world().set_drift(machine, -850_000);
     lab.run_for(520 * MS);

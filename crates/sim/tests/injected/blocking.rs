@@ -11,8 +11,8 @@ use super::lab::{Lab, MS, SECOND};
 /// How many elements are pushed.
 const ELEMENTS: u64 = 4;
 
-/// A client of a follower waits for a list while the leader dies; then elements are pushed, one after the other, and it
-/// takes one of them.
+/// A client of a follower waits for a list while the leader dies; then elements are pushed, one after the
+/// other, and it takes one of them.
 pub(crate) fn leader_of_a_blocked_client_dies(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let [leader, a, b] = lab.roles()[..] else { unreachable!("three nodes") };
@@ -79,8 +79,9 @@ pub(crate) fn follower_with_blocked_clients_dies(seed: u64) -> Vec<Violation> {
     node_with_blocked_clients_dies(seed, 1)
 }
 
-/// Clients block on a list on a node that then dies; a later client blocks on another node. A pushed element must soon reach the live
-/// client, and the rest must stay in the list (R57). The history omits the dead clients, which were gone before the first push.
+/// Clients block on a list on a node that then dies; a later client blocks on another node. A pushed element
+/// must soon reach the live client, and the rest must stay in the list (R57). The history omits the dead
+/// clients, which were gone before the first push.
 fn node_with_blocked_clients_dies(seed: u64, role: usize) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let mut nodes = lab.roles();

@@ -31,7 +31,8 @@ fn replayed(changes: &Value) -> BTreeMap<String, String> {
     keys
 }
 
-/// Changes are written down while the leader goes, and keys with them: by commands, transactions, scripts and time.
+/// Changes are written down while the leader goes, and keys with them: by commands, transactions, scripts and
+/// time.
 fn followed(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let [leader, follower, other] = lab.roles()[..] else { unreachable!("three nodes") };

@@ -1,4 +1,5 @@
-//! The background comparison of contents (R205). With the injected bug, a write to `diverges-on-N` gives the node with ID N another value.
+//! The background comparison of contents (R205). With the injected bug, a write to `diverges-on-N` gives the
+//! node with ID N another value.
 
 use quorate_inject::{Bug, inject};
 use quorate_replica::Diverged;

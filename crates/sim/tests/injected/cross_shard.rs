@@ -1,4 +1,5 @@
-//! Bugs in cross-shard transactions that only show in a cluster. Node 2 leads shard 1, and node 3 leads shard 2.
+//! Bugs in cross-shard transactions that only show in a cluster. Node 2 leads shard 1, and node 3 leads
+//! shard 2.
 
 use std::collections::VecDeque;
 
@@ -54,7 +55,8 @@ pub(super) fn text(value: Option<Value>) -> String {
     value.and_then(|value| value.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
-/// Transactions increment keys of two shards, of which one commits late. Snapshots and later reads as of their times must see both equal.
+/// Transactions increment keys of two shards, of which one commits late. Snapshots and later reads as of
+/// their times must see both equal.
 fn snapshots_during_transfers(seed: u64) -> Vec<Violation> {
     let mut lab = lab(seed, Settings::default());
     let keys = [key_in(1, "a"), key_in(2, "b")];
@@ -133,7 +135,8 @@ fn read_in_a_pipeline_after_the_commit_record(seed: u64) -> Vec<Violation> {
     violations
 }
 
-/// The same, and a script that cannot write reads the key. It declares that key, another one, or keys of two shards.
+/// The same, and a script that cannot write reads the key. It declares that key, another one, or keys of two
+/// shards.
 fn read_only_script_after_the_commit_record(seed: u64) -> Vec<Violation> {
     let mut lab = lab(seed, Settings::default());
     let (a, b, near, far) = (key_in(1, "a"), key_in(2, "b"), key_in(2, "c"), key_in(0, "d"));
@@ -182,7 +185,8 @@ fn majority_is_lost_while_a_transaction_waits(seed: u64) -> Vec<Violation> {
     violations
 }
 
-/// Clients send whatever comes to their minds, on few keys, and do not wait. Each reply must fit the command at its place.
+/// Clients send whatever comes to their minds, on few keys, and do not wait. Each reply must fit the command
+/// at its place.
 fn mixed_pipelines(seed: u64) -> Vec<Violation> {
     // Commands, and their replies: @ is any key, # the number of the line.
     const LINES: &[&[(&str, &str)]] = &[
@@ -309,8 +313,8 @@ fn pipeline_meets_lock(seed: u64) -> Vec<Violation> {
     )
 }
 
-/// A node stalls in a transaction that reads two keys. One shard has locked the first key for it; the other shard gets the request only
-/// after that lock is released. Other clients write both keys meanwhile.
+/// A node stalls in a transaction that reads two keys. One shard has locked the first key for it; the other
+/// shard gets the request only after that lock is released. Other clients write both keys meanwhile.
 fn node_stalls_with_locks(seed: u64) -> Vec<Violation> {
     let mut lab = lab(seed, Settings::default());
     let (a, b) = (key_in(1, "a"), key_in(2, "b"));
@@ -345,7 +349,8 @@ fn node_stalls_with_locks(seed: u64) -> Vec<Violation> {
     violations
 }
 
-/// Under `everysec`, all nodes lose power when one has synced a participant's writes and no other has synced the commit record.
+/// Under `everysec`, all nodes lose power when one has synced a participant's writes and no other has synced
+/// the commit record.
 fn power_loss_between_two_shards(seed: u64) -> Vec<Violation> {
     let mut lab = lab(seed, Settings::default().with("appendfsync", "everysec"));
     let (a, b) = (key_in(1, "a"), key_in(2, "b"));

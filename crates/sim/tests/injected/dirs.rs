@@ -6,7 +6,8 @@ use quorate_sim::checkers::{Operation, Violation};
 
 use super::lab::{Lab, SECOND};
 
-/// A clone of a follower's data directory is started elsewhere, and dies. Then the cluster needs that follower.
+/// A clone of a follower's data directory is started elsewhere, and dies. Then the cluster needs that
+/// follower.
 pub(crate) fn copy_beside_its_original(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let [leader, copied, other] = lab.roles()[..] else { unreachable!("three nodes") };
@@ -21,7 +22,8 @@ pub(crate) fn copy_beside_its_original(seed: u64) -> Vec<Violation> {
     lab.check_history(&[leader, copied])
 }
 
-/// A member starts with an empty data directory and without `--join`, and clients reach it at its old address.
+/// A member starts with an empty data directory and without `--join`, and clients reach it at its old
+/// address.
 pub(crate) fn disk_is_not_mounted(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let [leader, empty, other] = lab.roles()[..] else { unreachable!("three nodes") };

@@ -53,7 +53,8 @@ impl Host {
     }
 }
 
-/// Short commands build more data than the disk holds. The snapshot fails, leaves room for the log, and succeeds on a larger disk.
+/// Short commands build more data than the disk holds. The snapshot fails, leaves room for the log, and
+/// succeeds on a larger disk.
 fn snapshot_without_room(seed: u64) -> Vec<Violation> {
     let mut host = Host::new(seed, Settings::default().with("disk-free-min", "1mb"));
     let capacity = host.disk.used() + 6 * MB;
@@ -97,7 +98,8 @@ fn growing_data(seed: u64) -> Vec<Violation> {
     host.found
 }
 
-/// Other files leave no room for a snapshot. The node removes its older snapshot and the log that the newer one covers.
+/// Other files leave no room for a snapshot. The node removes its older snapshot and the log that the newer
+/// one covers.
 fn sudden_shortage(seed: u64) -> Vec<Violation> {
     let mut host = Host::new(seed, Settings::default());
     for _ in 0..3 {
@@ -230,7 +232,8 @@ fn backlog_without_room(seed: u64) -> Vec<Violation> {
     Vec::new()
 }
 
-/// A follower with a full disk leaves its backlog alone while the others form a majority, so that deletions remain possible.
+/// A follower with a full disk leaves its backlog alone while the others form a majority, so that deletions
+/// remain possible.
 #[test]
 fn a_backlog_does_not_take_the_room_for_deletions() {
     let settings = Settings::default().with("segment-size", "1mb").with("disk-free-min", "8mb");
@@ -259,7 +262,8 @@ fn a_backlog_does_not_take_the_room_for_deletions() {
     assert!(full.used() < before + MB / 2);
 }
 
-/// The part of the reserve that only the log may use is 10 MB on this disk. Once writes are refused, a snapshot may use it too.
+/// The part of the reserve that only the log may use is 10 MB on this disk. Once writes are refused, a
+/// snapshot may use it too.
 #[test]
 fn a_snapshot_frees_a_disk_with_a_large_reserve() {
     let mut host = Host::new(0, Settings::default());
@@ -300,7 +304,8 @@ fn a_full_follower_serves_reads_after_another_node_fails() {
     assert_eq!(c.call(&mut client, &[b"GET", b"n"], 20 * SECOND).expect("a reply").as_error(), None);
 }
 
-/// A new leader sends the last entry again. It is larger than the free space of a follower, which has it already.
+/// A new leader sends the last entry again. It is larger than the free space of a follower, which has it
+/// already.
 #[test]
 fn a_full_follower_needs_no_room_for_entries_that_it_has() {
     let (mut c, disks) = three_nodes(0);
@@ -320,7 +325,8 @@ fn a_full_follower_needs_no_room_for_entries_that_it_has() {
     assert_eq!(c.call(&mut client, &[b"STRLEN", b"key"], 20 * SECOND).expect("a reply").as_error(), None);
 }
 
-/// Another program fills the disk of one follower. The others drop the log that it lacks, and it catches up when it has room.
+/// Another program fills the disk of one follower. The others drop the log that it lacks, and it catches up
+/// when it has room.
 #[test]
 fn a_full_follower_does_not_fill_the_other_disks() {
     let (mut c, disks) = three_nodes(0);
@@ -344,7 +350,8 @@ fn a_full_follower_does_not_fill_the_other_disks() {
     assert!(c.wait_until_equal_digests(30 * SECOND));
 }
 
-/// A short command overwrites a value that is much larger in memory than in a snapshot. The estimate grows, and a snapshot corrects it.
+/// A short command overwrites a value that is much larger in memory than in a snapshot. The estimate grows,
+/// and a snapshot corrects it.
 #[test]
 fn a_wrong_estimate_does_not_refuse_writes_for_good() {
     let mut host = Host::new(0, Settings::default());

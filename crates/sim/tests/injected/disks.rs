@@ -82,8 +82,9 @@ pub(crate) fn syncs_fail(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2, 3])
 }
 
-/// One follower misses writes that the leader and the other follower acknowledge. The leader dies; the other follower dies,
-/// and comes back after `harm` was done to its disk. Will it and the one that has missed the writes go on without them?
+/// One follower misses writes that the leader and the other follower acknowledge. The leader dies; the other
+/// follower dies, and comes back after `harm` was done to its disk. Will it and the one that has missed the
+/// writes go on without them?
 fn harmed_follower(
     seed: u64,
     harm: impl Fn(&mut Lab, usize),
@@ -131,7 +132,8 @@ pub(crate) fn older_copy(seed: u64) -> Vec<Violation> {
     harmed_follower(seed, harm, prepare)
 }
 
-/// All nodes restart, the leader last. One follower has missed writes; the other returns with an older copy of its data directory.
+/// All nodes restart, the leader last. One follower has missed writes; the other returns with an older copy
+/// of its data directory.
 pub(crate) fn older_copy_among_restarted(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default().with("write-timeout", "1000"));
     let [leader, behind, copied] = lab.roles()[..] else { unreachable!("three nodes") };
@@ -208,7 +210,8 @@ pub(crate) fn candidate_is_behind(seed: u64) -> Vec<Violation> {
     let line = lab.connect(leader);
     lab.write(line, "u:all");
     lab.isolate(behind);
-    // The leader dies before the voter learns that this entry is committed. Otherwise Raft would refuse to truncate it.
+    // The leader dies before the voter learns that this entry is committed. Otherwise Raft would refuse to
+    // truncate it.
     lab.delay(leader, voter, 20 * MS);
     lab.write(line, "u:acknowledged");
     lab.cut(leader, voter);
@@ -223,8 +226,8 @@ pub(crate) fn candidate_is_behind(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2, 3])
 }
 
-/// A former leader's log ends with entries that no other node has. The next leader truncates them and appends fewer of its own, the last
-/// one to this node only. Then that leader dies, and this node restarts.
+/// A former leader's log ends with entries that no other node has. The next leader truncates them and appends
+/// fewer of its own, the last one to this node only. Then that leader dies, and this node restarts.
 pub(crate) fn suffix_was_cut(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default().with("write-timeout", "500"));
     let leader = lab.roles()[0];

@@ -1,4 +1,5 @@
-//! Bugs in the membership, logs and time of the Raft groups after shard 0. There are two shards, and node 2 leads shard 1.
+//! Bugs in the membership, logs and time of the Raft groups after shard 0. There are two shards, and node 2
+//! leads shard 1.
 
 use quorate_inject::Bug;
 use quorate_sim::checkers::{Promise, Violation};

@@ -13,8 +13,8 @@ fn check(found: &mut Vec<Violation>, is_right: bool, what: impl FnOnce() -> Stri
     }
 }
 
-/// Each node in turn is partitioned, and then a majority is killed. A node that cannot serve a read reports not ready within a second. A
-/// node that can stays ready, also during an ordinary failover.
+/// Each node in turn is partitioned, and then a majority is killed. A node that cannot serve a read reports
+/// not ready within a second. A node that can stays ready, also during an ordinary failover.
 pub(crate) fn cut_off_node(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let mut found = Vec::new();
@@ -77,7 +77,8 @@ pub(crate) fn dead_voter(seed: u64) -> Vec<Violation> {
     found
 }
 
-/// All disks fill up. Writes are refused before space runs out, reads continue, and writes resume when space is free again.
+/// All disks fill up. Writes are refused before space runs out, reads continue, and writes resume when space
+/// is free again.
 pub(crate) fn full_disks(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default().with("disk-free-min", "2mb"));
     let mut found = Vec::new();

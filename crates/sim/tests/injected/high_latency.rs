@@ -28,7 +28,8 @@ pub(crate) fn heard_by_one(seed: u64) -> Vec<Violation> {
     lab.write_on_each(&[hears, a, b], "r")
 }
 
-/// The leader of five nodes reaches two others, and the disk of one of them hangs. The other three followers reach each other.
+/// The leader of five nodes reaches two others, and the disk of one of them hangs. The other three followers
+/// reach each other.
 fn quorum_with_a_stalled_disk(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 5, Settings::default());
     let [leader, stalled, hears, a, b] = lab.roles()[..] else { unreachable!("five nodes") };

@@ -109,7 +109,8 @@ fn node_is_cut_off(seed: u64, role: usize, settings: Settings) -> Vec<Violation>
     )
 }
 
-/// A subscriber is pinned to its node, and must reconnect. The other clients keep their connections to the proxy.
+/// A subscriber is pinned to its node, and must reconnect. The other clients keep their connections to the
+/// proxy.
 fn node_of_a_proxy_is_cut_off(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let proxy = lab.c.start_proxy();

@@ -1,4 +1,5 @@
-//! The test harness for scenarios: a cluster, clients whose commands are all recorded, and the final check of that history.
+//! The test harness for scenarios: a cluster, clients whose commands are all recorded, and the final check of
+//! that history.
 
 use std::collections::VecDeque;
 use std::time::Duration;

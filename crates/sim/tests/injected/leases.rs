@@ -21,8 +21,8 @@ pub(crate) fn cut_off_leader(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2, 3])
 }
 
-/// The leader renews its lease through a single voter and then loses it, while a third node that reaches only that voter campaigns. The
-/// clocks drift by as much as `clock-drift` allows.
+/// The leader renews its lease through a single voter and then loses it, while a third node that reaches only
+/// that voter campaigns. The clocks drift by as much as `clock-drift` allows.
 pub(crate) fn lost_voter_with_drift(seed: u64) -> Vec<Violation> {
     lease_race(seed, Settings::default().with("clock-drift", "0.45"), |lab, [leader, voter, third]| {
         for (n, ppm) in [(leader, -190_000), (voter, 190_000), (third, 190_000)] {
@@ -67,8 +67,8 @@ fn lease_race(seed: u64, settings: Settings, lose: impl Fn(&mut Lab, [usize; 3])
     lab.check_history(&[1, 2, 3])
 }
 
-/// A voter is killed after it has voted and before it learns of the new leader. After its restart, another candidate requests its vote in
-/// the same term.
+/// A voter is killed after it has voted and before it learns of the new leader. After its restart, another
+/// candidate requests its vote in the same term.
 pub(crate) fn voter_dies_after_its_vote(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let [old, a, b] = lab.roles()[..] else { unreachable!("three nodes") };
@@ -111,8 +111,9 @@ pub(crate) fn cut_off_follower(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2, 3])
 }
 
-/// The leader's machine is suspended while the followers' answers are on their way to it. The others elect and write;
-/// the new leader dies, clients ask the old one, and its machine goes on: it finds the answers first.
+/// The leader's machine is suspended while the followers' answers are on their way to it. The others elect
+/// and write; the new leader dies, clients ask the old one, and its machine goes on: it finds the answers
+/// first.
 fn suspended_leader(seed: u64) -> Vec<Violation> {
     let mut settings = Settings::default().with("appendfsync", "everysec");
     settings.world.link.latency = MS..=5 * MS;
@@ -160,7 +161,8 @@ fn leader_applies_last(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2, 3])
 }
 
-/// A leader transfers its leadership, and does not learn that its successor was elected before its lease has ended.
+/// A leader transfers its leadership, and does not learn that its successor was elected before its lease has
+/// ended.
 fn transfer_goes_unnoticed(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let [leader, next, third] = lab.roles()[..] else { unreachable!("three nodes") };
@@ -235,7 +237,8 @@ fn voters_restart_with_shorter_timeouts(seed: u64) -> Vec<Violation> {
     read_on_former_leader(lab)
 }
 
-/// openraft must credit a response to the request that it answers, and not to one that was sent after the suspension.
+/// openraft must credit a response to the request that it answers, and not to one that was sent after the
+/// suspension.
 #[test]
 fn a_response_from_before_a_suspension_renews_no_lease() {
     for seed in 0..2 {

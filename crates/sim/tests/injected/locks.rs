@@ -1,4 +1,5 @@
-//! Scenarios for locks and retries: a stale fencing token changes nothing, and a retried command takes effect once.
+//! Scenarios for locks and retries: a stale fencing token changes nothing, and a retried command takes effect
+//! once.
 
 use quorate_inject::Bug;
 use quorate_resp::Value;
@@ -31,7 +32,8 @@ impl Pair {
     }
 }
 
-/// A client takes a lock and stalls until it has expired. Another client takes the lock and writes. Then the first client resumes.
+/// A client takes a lock and stalls until it has expired. Another client takes the lock and writes. Then the
+/// first client resumes.
 fn late_holder(seed: u64) -> Vec<Violation> {
     let mut pair = Pair::new(seed);
     let lost = pair.ask(0, "LOCK job 500").as_int().expect("it is free");
@@ -72,7 +74,8 @@ fn lost_answer(seed: u64) -> Vec<Violation> {
     vec![Violation { promise: Promise::ExactlyOnce, what }]
 }
 
-/// A client has a cache miss and queries the origin. Before it fills the key, a writer updates the origin and deletes the key.
+/// A client has a cache miss and queries the origin. Before it fills the key, a writer updates the origin and
+/// deletes the key.
 fn old_answer(seed: u64) -> Vec<Violation> {
     let mut pair = Pair::new(seed);
     let mut ask = |at: usize, line: &str| pair.ask(at, line);
@@ -99,8 +102,8 @@ fn dead_worker(seed: u64) -> Vec<Violation> {
     vec![Violation { promise: Promise::NoLostAck, what }]
 }
 
-/// There is no leader for some seconds. A worker finishes its job meanwhile and reports that as soon as it can; another worker waits for a
-/// job.
+/// There is no leader for some seconds. A worker finishes its job meanwhile and reports that as soon as it
+/// can; another worker waits for a job.
 fn outage(seed: u64) -> Vec<Violation> {
     job_through_outage(seed, |lab, _| {
         (1..=3).for_each(|n| lab.isolate(n));

@@ -88,7 +88,8 @@ fn nodes_with(lab: &mut Lab, suffix: &str) -> Vec<usize> {
     (1..=3).filter(has).collect()
 }
 
-/// The same entry makes a snapshot due on all voters. One may start while the previous one still syncs its file.
+/// The same entry makes a snapshot due on all voters. One may start while the previous one still syncs its
+/// file.
 fn snapshots_due_together(seed: u64) -> Vec<Violation> {
     let (mut lab, line) = before_large_snapshots(seed);
     (1..=3).for_each(|node| limit_disk(&mut lab, node, 10 << 20));
@@ -129,8 +130,8 @@ fn snapshot_due_behind_another_voter(seed: u64) -> Vec<Violation> {
     lab.write_on_each(&[leader, other], "r")
 }
 
-/// A former leader's log ends with many entries that no other node has. The next leader truncates them and appends a few, one of them large
-/// enough to trigger a snapshot. Then this machine loses power.
+/// A former leader's log ends with many entries that no other node has. The next leader truncates them and
+/// appends a few, one of them large enough to trigger a snapshot. Then this machine loses power.
 pub(crate) fn cut_entries_return(seed: u64) -> Vec<Violation> {
     // A new segment would fsync the truncation.
     let settings = small().with("segment-size", "16mb");
@@ -145,7 +146,8 @@ pub(crate) fn cut_entries_return(seed: u64) -> Vec<Violation> {
         lab.set(line, &format!("u:cut{i}"));
         lab.run_for(5 * MS);
     }
-    // They are on its disk by then, and that fsync is so recent that the next one is not due when the log is truncated.
+    // They are on its disk by then, and that fsync is so recent that the next one is not due when the log is
+    // truncated.
     lab.run_for(1200 * MS);
     let others: Vec<usize> = lab.c.numbers().filter(|n| *n != leader).collect();
     let line = lab.connect(others[0]);
@@ -165,8 +167,9 @@ pub(crate) fn cut_entries_return(seed: u64) -> Vec<Violation> {
     lab.check_history(&others)
 }
 
-/// A node is killed after its first snapshot is renamed and before the directory is synced. After its restart it compacts the log that the
-/// snapshot covers, for the sake of the other shard (R48). Then the machine loses power.
+/// A node is killed after its first snapshot is renamed and before the directory is synced. After its restart
+/// it compacts the log that the snapshot covers, for the sake of the other shard (R48). Then the machine
+/// loses power.
 fn killed_behind_the_rename(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default().with("shard-logs", "separate").with("shards", "2"));
     lab.run_for(2 * SECOND);
@@ -203,7 +206,8 @@ fn killed_behind_the_rename(seed: u64) -> Vec<Violation> {
     lab.check_history(&[leader, other, killed])
 }
 
-/// One voter misses the removal of another, which is then switched off. All nodes lose power before that voter has caught up.
+/// One voter misses the removal of another, which is then switched off. All nodes lose power before that
+/// voter has caught up.
 fn power_loss_after_a_missed_removal(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 5, Settings::default().with("appendfsync", "everysec"));
     let [leader, a, b, behind, removed] = lab.roles()[..] else { unreachable!("five nodes") };
@@ -244,8 +248,8 @@ fn restart_after_a_demotion(seed: u64) -> Vec<Violation> {
     Vec::from_iter((!is_voter).then_some(Violation { promise: Promise::Heals, what }))
 }
 
-/// A new leader commits the last writes of its predecessor, and all nodes lose power at once. The recovering voters need not poll a leader,
-/// so these writes must be durable by then.
+/// A new leader commits the last writes of its predecessor, and all nodes lose power at once. The recovering
+/// voters need not poll a leader, so these writes must be durable by then.
 fn power_loss_after_an_election(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default().with("appendfsync", "everysec"));
     let [leader, successor, _] = lab.roles()[..] else { unreachable!("three nodes") };
@@ -263,8 +267,8 @@ fn power_loss_after_an_election(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2, 3])
 }
 
-/// A voter that is being removed has the longest log when all nodes restart. One remaining voter knows of the removal. The other is
-/// recovering, and takes that log as its floor.
+/// A voter that is being removed has the longest log when all nodes restart. One remaining voter knows of the
+/// removal. The other is recovering, and takes that log as its floor.
 fn former_voter_has_the_longest_log(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let [leader, recovering, former] = lab.roles()[..] else { unreachable!("three nodes") };

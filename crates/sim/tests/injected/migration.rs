@@ -41,7 +41,8 @@ fn key_is_deleted_while_it_is_away(seed: u64) -> Vec<Violation> {
     unless(&lab, seen.is_empty(), Promise::Linearizable, format!("a key that was deleted is {seen:?}"))
 }
 
-/// Node 3 receives nothing from shard 1 while a key migrates away from that shard, is written, and migrates back.
+/// Node 3 receives nothing from shard 1 while a key migrates away from that shard, is written, and migrates
+/// back.
 fn key_returns_to_a_replica_that_is_behind(seed: u64) -> Vec<Violation> {
     let (mut lab, key) = (lab(seed, Settings::default()), key_in(1, "a"));
     let (operator, client) = (lab.connect(1), lab.connect_readonly(3));
@@ -79,7 +80,8 @@ fn slot_with_a_large_value_moves(seed: u64) -> Vec<Violation> {
     unless(&lab, longest < 100 * MS, Promise::Heals, format!("a key has waited for {longest:?}"))
 }
 
-/// Three zones with a voter each, and a learner in the first. The third is away for longer than `replace-after`; when it is back, the first fails.
+/// Three zones with a voter each, and a learner in the first. The third is away for longer than
+/// `replace-after`; when it is back, the first fails.
 fn zone_is_away_for_a_while(seed: u64) -> Vec<Violation> {
     let settings = Settings { zones: vec!["a", "b", "c"], learners: 1, ..Settings::default() };
     let mut lab = Lab::new(

@@ -49,7 +49,8 @@ fn two_logs() -> Settings {
     small_segments().with("shards", "2").with("shard-logs", "separate")
 }
 
-/// Nodes 1 and 3 commit writes and are killed at once. Node 3 loses them, and starts with node 2, which never had them.
+/// Nodes 1 and 3 commit writes and are killed at once. Node 3 loses them, and starts with node 2, which never
+/// had them.
 fn lose_tail(seed: u64, settings: Settings, kind: Harm) -> Vec<Violation> {
     let data_nodes = Vec::from_iter(1..=3 - settings.witnesses);
     let mut lab = Lab::new(seed, 3, settings);
@@ -80,7 +81,8 @@ fn one_of_two_copies_loses_its_tail(seed: u64) -> Vec<Violation> {
     lose_tail(seed, small_segments(), if seed.is_multiple_of(2) { Harm::Cut } else { Harm::Zero })
 }
 
-/// The watermark covers the first damaged entry, which the lagging node has too. It does not cover the later ones.
+/// The watermark covers the first damaged entry, which the lagging node has too. It does not cover the later
+/// ones.
 fn a_tail_is_zeroed_from_a_synced_entry_on_after_a_power_loss(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, small_segments());
     let [leader, behind, harmed] = lab.roles()[..] else { unreachable!("three nodes") };

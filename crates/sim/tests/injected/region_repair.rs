@@ -31,7 +31,8 @@ fn find(disk: &DiskFaults, dir: &str, text: &str) -> Option<(String, u64)> {
     })
 }
 
-/// Damages the entry with `text`. Beyond repair, the headers of the entry and of its segment are destroyed too.
+/// Damages the entry with `text`. Beyond repair, the headers of the entry and of its segment are destroyed
+/// too.
 fn damage(r: &mut TwoRegions, n: usize, text: &str, is_repairable: bool) {
     let disk = disk(r, n);
     let (path, at) = find(&disk, "data/log", text).expect("the log has the entry");

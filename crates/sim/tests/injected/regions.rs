@@ -30,7 +30,8 @@ fn split_brain(seed: u64) -> Vec<Violation> {
     regions.finish()
 }
 
-/// Only `ahead` of the standby's nodes get the last writes. Then `lost` fail, and node 6 gets the order to take over.
+/// Only `ahead` of the standby's nodes get the last writes. Then `lost` fail, and node 6 gets the order to
+/// take over.
 fn uneven_logs(seed: u64, ahead: usize, lost: &[usize]) -> Vec<Violation> {
     let mut regions = start(seed, false);
     regions.disaster(WEST, true, |r| {
@@ -147,7 +148,8 @@ fn lengthen_log(regions: &mut TwoRegions) {
     }
 }
 
-/// Clients write through a switchover. The leader must not append their writes after the entry that ends its vote.
+/// Clients write through a switchover. The leader must not append their writes after the entry that ends its
+/// vote.
 fn writes_during_a_switchover(seed: u64) -> Vec<Violation> {
     let mut regions = TwoRegions::new(seed, false, 50 * MS, Settings::default());
     regions.run_for(2 * SECOND);
@@ -178,7 +180,8 @@ fn writes_during_a_switchover(seed: u64) -> Vec<Violation> {
     regions.finish()
 }
 
-/// Only east has the entry that ends a switchover when all nodes restart. West needs its votes, and has the shorter logs.
+/// Only east has the entry that ends a switchover when all nodes restart. West needs its votes, and has the
+/// shorter logs.
 #[test]
 fn former_voters_complete_the_switchover_that_only_they_know() {
     let mut regions = TwoRegions::new(0, false, 50 * MS, Settings::default());
@@ -250,7 +253,8 @@ fn a_rewound_region_can_take_over() {
     assert_eq!(regions.finish().into_iter().find(|violation| violation.promise != Promise::HonestRpo), None);
 }
 
-/// A standby that was removed or has restarted cannot know for how long the primary region has served without it.
+/// A standby that was removed or has restarted cannot know for how long the primary region has served without
+/// it.
 #[test]
 fn a_standby_that_is_out_of_touch_does_not_take_over() {
     for is_removed in [true, false] {

@@ -1,4 +1,5 @@
-//! Commands on large values of logs that their node lacks, reads without locks, and the fast path of one of several logs.
+//! Commands on large values of logs that their node lacks, reads without locks, and the fast path of one of
+//! several logs.
 
 use quorate_inject::Bug;
 use quorate_resp::Value;
@@ -22,7 +23,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::RunIsNotTied, a_run_of_writes_begins_with_a_locked_key, 1),
 ];
 
-/// A cluster in which every existing value is too large to fetch, a connection to a node that lacks log 1, and a key of each log.
+/// A cluster in which every existing value is too large to fetch, a connection to a node that lacks log 1,
+/// and a key of each log.
 fn with_remote_keys(seed: u64) -> (Scene, usize, [String; 2]) {
     let mut scene = Scene::new(seed, 6, Settings::default().with("fetch-value-max", "0"));
     let line = scene.lab.connect(scene.hosts[2][1]);

@@ -35,7 +35,8 @@ pub(super) fn find(disk: &DiskFaults, text: &str) -> (String, usize) {
     found.expect("the text is in the log")
 }
 
-/// Inverts `count` bytes of a node's log, from the end of `key` backwards. More than 100 reach into the record's header.
+/// Inverts `count` bytes of a node's log, from the end of `key` backwards. More than 100 reach into the
+/// record's header.
 pub(super) fn damage(lab: &mut Lab, n: usize, key: &str, count: usize) {
     let disk = disk(lab, n);
     let (path, end) = find(&disk, key);

@@ -1,5 +1,5 @@
-//! Bugs that the simulated operator finds without a scenario. Each search starts at a seed that has found the bug, and tries later ones
-//! if a change to the nodes has changed that run. That can take minutes.
+//! Bugs that the simulated operator finds without a scenario. Each search starts at a seed that has found the
+//! bug, and tries later ones if a change to the nodes has changed that run. That can take minutes.
 
 use quorate_inject::Bug;
 use quorate_sim::checkers::{Promise, Violation};

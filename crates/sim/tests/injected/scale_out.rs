@@ -1,4 +1,5 @@
-//! Forwarded reads, pipelines over several logs, range locks, and recovery from a lost majority (R130 to R137, R145).
+//! Forwarded reads, pipelines over several logs, range locks, and recovery from a lost majority (R130 to
+//! R137, R145).
 
 use quorate_inject::Bug;
 use quorate_resp::Value;
@@ -69,7 +70,8 @@ impl Scene {
         self.lab.c.member_id(node).is_some_and(|id| voters.contains(&id))
     }
 
-    /// A log that the leader of log 0 does not host, and two of its nodes whose loss leaves log 0 its majority.
+    /// A log that the leader of log 0 does not host, and two of its nodes whose loss leaves log 0 its
+    /// majority.
     fn losable(&self) -> (usize, Vec<usize>, usize) {
         let log = (1..3).find(|log| !self.hosts[*log].contains(&self.hosts[0][0])).expect("no node has both");
         let mut hosts = self.hosts[log].clone();
@@ -216,7 +218,8 @@ fn the_first_log_of_a_pipeline_has_no_majority(seed: u64) -> Vec<Violation> {
     )
 }
 
-/// Eight clients pipeline without a pause, beside these others. Run by run, they would complete about 450 commands.
+/// Eight clients pipeline without a pause, beside these others. Run by run, they would complete about 450
+/// commands.
 fn hot_keys(seed: u64, others: &[Request], commands_min: usize) -> Vec<Violation> {
     let mut settings = Settings::default();
     settings.world.link.latency = MS..=4 * MS;
@@ -355,7 +358,8 @@ fn a_log_is_damaged_while_its_group_has_no_majority(seed: u64) -> Vec<Violation>
     violation(!is_cut, Promise::NoLostAck, "a log was cut although its group had no leader".to_owned())
 }
 
-/// The leader finds that it should add logs only after it has lost its majority, with or without a valid lease. They must not get the lost nodes as voters.
+/// The leader finds that it should add logs only after it has lost its majority, with or without a valid
+/// lease. They must not get the lost nodes as voters.
 #[test]
 fn logs_that_are_added_during_a_recovery_have_surviving_voters() {
     for (seed, paused) in (0..8).flat_map(|seed| [(seed, MS), (seed, 2 * SECOND)]) {
@@ -416,7 +420,8 @@ fn the_copy_with_the_lower_id_lags(seed: u64) -> Vec<Violation> {
     nodes.sort_by_key(|n| scene.lab.c.member_id(*n).map(|id| (!voters.contains(&id), id)));
     scene.lab.isolate(nodes[3]);
     assert_eq!(text(scene.ask(nodes[4], "SET k kept")), "OK");
-    // The read must come first: an assertion of openraft fails when entries of the shorter log reach the longer one.
+    // The read must come first: an assertion of openraft fails when entries of the shorter log reach the
+    // longer one.
     scene.lab.delay(nodes[3], nodes[4], 50 * MS);
     scene.recover(nodes[3], &nodes[..3]);
     let seen = text(scene.ask(nodes[3], "GET k"));
@@ -440,7 +445,8 @@ fn the_surviving_copy_lacks_a_migration(seed: u64) -> Vec<Violation> {
     violation(seen == [Some(1), Some(2)], Promise::Heals, format!("DBSIZE and INCR are {seen:?}"))
 }
 
-/// The survivor has the lock of a transaction, and misses its release. The gateway node has long finished, and stays alive.
+/// The survivor has the lock of a transaction, and misses its release. The gateway node has long finished,
+/// and stays alive.
 fn the_surviving_copy_lacks_an_abort(seed: u64) -> Vec<Violation> {
     let mut scene = Scene::new(seed, 6, Settings::default());
     // The survivor will lead log 0 too, and so hear from the gateway node all the time.
@@ -460,7 +466,8 @@ fn the_surviving_copy_lacks_an_abort(seed: u64) -> Vec<Violation> {
     violation(seen == "OK", Promise::Heals, "the key is still locked".to_owned())
 }
 
-/// Each node's clients write the same number of keys of its own group. What a node then applies does not depend on the number of groups.
+/// Each node's clients write the same number of keys of its own group. What a node then applies does not
+/// depend on the number of groups.
 #[test]
 #[ignore = "extended"]
 #[allow(clippy::print_stdout, reason = "reports the figures for the manual")]
@@ -526,7 +533,8 @@ fn the_work_of_a_node_stays_level_as_groups_are_added() {
         );
         let (most, heartbeats) = (most_of(&idle, &after), most_of(&idle_from, &before)[2]);
         println!(
-            "{nodes} nodes: entries, log bytes and messages of the busiest node {most:?}, beside {heartbeats} messages when idle"
+            "{nodes} nodes: entries, log bytes and messages of the busiest node {most:?}, beside \
+             {heartbeats} messages when idle"
         );
         most
     };

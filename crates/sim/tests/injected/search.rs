@@ -1,4 +1,5 @@
-//! Bugs in searches and their indexes. The search workload finds the frequent ones, and scripted scenarios the others.
+//! Bugs in searches and their indexes. The search workload finds the frequent ones, and scripted scenarios
+//! the others.
 
 use quorate_inject::{Bug, inject};
 use quorate_keyspace::slot;
@@ -86,7 +87,8 @@ fn reader_lags(seed: u64) -> Vec<Violation> {
     expect(&mut lab, line, 1)
 }
 
-/// The reply has 16 chunks, each of which takes 20 ms. Either reader may be the first choice, so each dies in turn.
+/// The reply has 16 chunks, each of which takes 20 ms. Either reader may be the first choice, so each dies in
+/// turn.
 fn reader_dies_during_a_reply(seed: u64) -> Vec<Violation> {
     const ALL: &str = "FT.SEARCH docs * TIMEOUT 0";
     let (mut lab, gateway) = spread_cluster(seed, 2);
@@ -128,7 +130,8 @@ fn start(seed: u64, settings: Settings, commands: &[&str]) -> (Lab, usize) {
     (lab, line)
 }
 
-/// Checks the number of red documents. An error is not a wrong result, so it does not count as catching a bug.
+/// Checks the number of red documents. An error is not a wrong result, so it does not count as catching a
+/// bug.
 fn expect(lab: &mut Lab, line: usize, count: i64) -> Vec<Violation> {
     let reply = ask(lab, line, COUNT);
     let found = reply.as_ref().and_then(|reply| reply.as_array()?.first()?.as_int());

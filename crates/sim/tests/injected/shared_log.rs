@@ -22,7 +22,8 @@ fn lab(seed: u64) -> Lab {
     lab
 }
 
-/// The primary of each slot range, by the CLUSTER SLOTS of a node. A node ID is the second part of a node's name.
+/// The primary of each slot range, by the CLUSTER SLOTS of a node. A node ID is the second part of a node's
+/// name.
 fn primaries(lab: &mut Lab, node: usize) -> Vec<u64> {
     let line = lab.connect(node);
     let slots = ask(lab, line, "CLUSTER SLOTS").expect("a reply");

@@ -121,7 +121,8 @@ fn a_copy_expires(seed: u64) -> Vec<Violation> {
 
 /// The same behind more keys than an entry reclaims.
 fn a_copy_expires_among_many(seed: u64) -> Vec<Violation> {
-    const AHEAD: &[u8] = b"local at = redis.call('PEXPIRETIME', 't:k') - 1 for n = 1, 5000 do redis.call('SET', n, 1, 'PXAT', at) end";
+    const AHEAD: &[u8] = b"local at = redis.call('PEXPIRETIME', 't:k') - 1 for n = 1, 5000 do \
+         redis.call('SET', n, 1, 'PXAT', at) end";
     read_while_it_expires(Subscribers::new(seed, Settings::default()), KEY, |lab| {
         let line = lab.connect(1);
         ask(lab, line, "SELECT 9");

@@ -1,4 +1,5 @@
-//! Forks of the history, and emergency commands at nodes whose view of the cluster is stale (R194, R195, R197).
+//! Forks of the history, and emergency commands at nodes whose view of the cluster is stale (R194, R195,
+//! R197).
 
 use quorate_inject::Bug;
 use quorate_resp::{Decoder, Limits, Value};
@@ -180,8 +181,9 @@ fn a_lost_removal_of_one_standby_node_prevents_no_takeover() {
     assert!(WEST.1.into_iter().all(|n| token(&mut regions.c, n).is_some()), "{}", regions.c.describe());
 }
 
-/// Three requests are lost at cluster version 7. The client retries one before the replay and one after it. `between` runs before the
-/// replay, with the session. Returns the errors of the replay, and how often a request was applied.
+/// Three requests are lost at cluster version 7. The client retries one before the replay and one after it.
+/// `between` runs before the replay, with the session. Returns the errors of the replay, and how often a
+/// request was applied.
 fn replay_at_version_7(
     is_interrupted: bool,
     between: impl FnOnce(&mut SimCluster, i64),

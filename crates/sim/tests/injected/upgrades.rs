@@ -7,8 +7,8 @@ use quorate_sim::checkers::Violation;
 
 use super::lab::{Lab, MS, SECOND};
 
-/// Two of three nodes have the newer version when an operator wants what it brings; the third, which has the older one, is down.
-/// It comes back as it was.
+/// Two of three nodes have the newer version when an operator wants what it brings; the third, which has the
+/// older one, is down. It comes back as it was.
 pub(crate) fn older_node_is_down(seed: u64) -> Vec<Violation> {
     let settings = Settings { newest: Some(OLDEST), ..Settings::default() };
     let mut lab = Lab::new(seed, 3, settings);

@@ -12,7 +12,8 @@ use super::repair::{QUARANTINE, damage, disk, write_keys};
 pub(super) const SCENARIOS: &[Scenario] =
     &[(Bug::RecoveryIgnoresWitnessGap, the_lost_node_returns_after_a_recovery, 1)];
 
-/// Two data nodes and a witness. Node 2 has missed more log than the witness keeps, and then node 1 has failed.
+/// Two data nodes and a witness. Node 2 has missed more log than the witness keeps, and then node 1 has
+/// failed.
 fn lab_with_gap(seed: u64) -> Lab {
     let settings = Settings { witnesses: 1, ..Settings::default() };
     let settings = settings

@@ -166,7 +166,8 @@ impl ActiveRegions {
                 *connection = self.c.connect(*node);
             }
         } else if now >= *time && self.is_loaded {
-            // The first client of each region stays away from homed keys, so that it goes on writing in a partition.
+            // The first client of each region stays away from homed keys, so that it goes on writing in a
+            // partition.
             let is_local = |next: &MergeRequest| {
                 !client.is_multiple_of(3) || !next.commands()[0].concat().contains(MergeHistory::HOMED)
             };
@@ -356,7 +357,8 @@ impl ActiveRegions {
     }
 }
 
-/// A run with random faults. Panics on a violation, and returns the simulated time and the number of acknowledged writes.
+/// A run with random faults. Panics on a violation, and returns the simulated time and the number of
+/// acknowledged writes.
 pub(crate) fn run(seed: u64) -> (Duration, usize) {
     let mut rng = fastrand::Rng::with_seed(seed);
     let (count, size) = [(3, 3), (5, 1), (4, 1), (3, 3), (3, 1), (4, 3)][seed as usize % 6];

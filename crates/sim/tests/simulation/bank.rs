@@ -1,6 +1,6 @@
-//! The bank workload: clients transfer money between accounts in all shards, using every kind of multi-key operation. All accounts start at
-//! 0, so their sum is always 0. One bank also appends every transfer to a journal; replaying it must yield every balance that a client saw
-//! ([`check_bank`]).
+//! The bank workload: clients transfer money between accounts in all shards, using every kind of multi-key
+//! operation. All accounts start at 0, so their sum is always 0. One bank also appends every transfer to a
+//! journal; replaying it must yield every balance that a client saw ([`check_bank`]).
 
 use std::collections::VecDeque;
 use std::time::Duration;

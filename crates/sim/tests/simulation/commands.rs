@@ -120,8 +120,9 @@ pub(crate) struct Op {
     pub(crate) reply: Option<Value>,
 }
 
-/// Errors that mean that nothing was applied. A loading node does not know its password yet, and rejects large arguments. Groups and
-/// functions are missing until a client creates them, and a power loss may remove them.
+/// Errors that mean that nothing was applied. A loading node does not know its password yet, and rejects
+/// large arguments. Groups and functions are missing until a client creates them, and a power loss may remove
+/// them.
 const REFUSALS: [&str; 12] = [
     "CLUSTERDOWN NOQUORUM ",
     "CLUSTERDOWN HELD ",
@@ -482,8 +483,8 @@ pub(crate) fn read_entries(reply: &Value) -> Vec<(u64, EntryId)> {
     stream.and_then(|stream| stream.get(1)).map(entries).unwrap_or_default()
 }
 
-/// The elements in an answer to a command that pops. Keys and scores are numbers only by accident: they are left out by
-/// where they stand.
+/// The elements in an answer to a command that pops. Keys and scores are numbers only by accident: they are
+/// left out by where they stand.
 pub(crate) fn popped(place: char, kind: Kind, reply: &Value) -> Vec<u64> {
     let texts = |values: &[Value]| values.iter().filter_map(number).collect::<Vec<u64>>();
     let Some(values) = reply.as_array() else { return number(reply).into_iter().collect() };

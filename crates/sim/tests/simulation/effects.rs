@@ -1,50 +1,47 @@
-//! Commands whose effects are checked only by digests: writes in iteration order, random picks, and results of large operations. Each uses
-//! keys that nothing else reads, and must have the same effect on every replica (R11).
+//! Commands whose effects are checked only by digests: writes in iteration order, random picks, and results
+//! of large operations. Each uses keys that nothing else reads, and must have the same effect on every
+//! replica (R11).
 
 use super::commands::{Line, transaction};
 
 /// Writes members in the order in which the script gets them.
-const IN_ORDER: &str = "for _, m in ipairs(redis.call('SMEMBERS', KEYS[1])) do redis.call('RPUSH', KEYS[2], m) end \
-    redis.call('LTRIM', KEYS[2], -40, -1)";
+const IN_ORDER: &str = "for _, m in ipairs(redis.call('SMEMBERS', KEYS[1])) do redis.call('RPUSH', KEYS[2], \
+     m) end redis.call('LTRIM', KEYS[2], -40, -1)";
 /// The same of a table of the script's own.
 const OF_A_TABLE: &str = "local t = {} for i = 1, 30 do t['k' .. (i * ARGV[1]) % 97] = i end \
     for k, v in pairs(t) do redis.call('RPUSH', KEYS[1], k .. v) end redis.call('LTRIM', KEYS[1], -40, -1)";
 /// What libraries of the script make of a hash.
-const ENCODED: &str = "local t = {} local all = redis.call('HGETALL', KEYS[1]) \
-    for i = 1, #all, 2 do t[all[i]] = all[i + 1] end \
-    redis.call('SET', KEYS[2], cjson.encode(t) .. redis.sha1hex(cmsgpack.pack(all)) .. struct.pack('>I4', #all))";
+const ENCODED: &str = "local t = {} local all = redis.call('HGETALL', KEYS[1]) for i = 1, #all, 2 do \
+     t[all[i]] = all[i + 1] end redis.call('SET', KEYS[2], cjson.encode(t) .. \
+     redis.sha1hex(cmsgpack.pack(all)) .. struct.pack('>I4', #all))";
 /// What a script shows of its own classes, of errors, and of what is sorted by them.
-const CLASSES: &str = "local Item = {} Item.__index = Item Item.__lt = function(a, b) return a.size < b.size end \
-    Item.__tostring = function(item) return 'item ' .. item.name end \
-    local all = {} for _, name in ipairs(redis.call('HVALS', KEYS[1])) do \
-    all[#all + 1] = setmetatable({name = name, size = #name * 7 % 5}, Item) end \
-    table.sort(all, function(a, b) if a.size == b.size then return a.name < b.name end return a < b end) \
-    local _, missing = pcall(function() return all[1].missing.field end) \
-    local _, wrong = pcall(redis.call, 'HGET', KEYS[1]) \
-    local _, own = pcall(error, setmetatable({}, Item)) \
-    redis.call('RPUSH', KEYS[2], tostring(all[1]), tostring(missing), tostring(wrong), tostring(getmetatable(own)), \
-    tostring(Item), tostring(next)) redis.call('LTRIM', KEYS[2], -40, -1)";
+const CLASSES: &str = "local Item = {} Item.__index = Item Item.__lt = function(a, b) return a.size < b.size \
+     end Item.__tostring = function(item) return 'item ' .. item.name end local all = {} for _, name in \
+     ipairs(redis.call('HVALS', KEYS[1])) do all[#all + 1] = setmetatable({name = name, size = #name * 7 % \
+     5}, Item) end table.sort(all, function(a, b) if a.size == b.size then return a.name < b.name end return \
+     a < b end) local _, missing = pcall(function() return all[1].missing.field end) local _, wrong = \
+     pcall(redis.call, 'HGET', KEYS[1]) local _, own = pcall(error, setmetatable({}, Item)) \
+     redis.call('RPUSH', KEYS[2], tostring(all[1]), tostring(missing), tostring(wrong), \
+     tostring(getmetatable(own)), tostring(Item), tostring(next)) redis.call('LTRIM', KEYS[2], -40, -1)";
 /// Random numbers and times of a script.
 const CHANCE: &str = "redis.call('RPUSH', KEYS[1], math.random(1000), redis.call('TIME')[1], \
     tostring(redis.call('SRANDMEMBER', KEYS[2]))) redis.call('LTRIM', KEYS[1], -40, -1)";
 
 /// Jobs that come and go. Clusters of before there were any refuse that, and nothing happens.
-const QUEUE: &str = "local q, n = KEYS[1], ARGV[1] \
-    redis.pcall('QADD', q, n, 'ID', 'j' .. n % 20, 'GROUP', n % 3, 'DELAY', n % 7 * 20, 'WITHIN', 300) \
-    redis.pcall('QADD', q, 'RPUSH e:out ' .. n, 'CALL', 'ID', 'c' .. n % 5, 'EVERY', 100) \
-    redis.pcall('QSAGA', q, 's' .. n, 'STEP', 'LPUSH e:out ' .. n, 'CALL', 'UNDO', 'RPOP e:out', 'CALL', 'STEP', 'x', 'WITHIN', 200) \
-    local taken = redis.pcall('QPOP', q, 30 + n % 50, 'COUNT', 3) \
-    if type(taken) == 'table' and taken[1] then \
-        redis.pcall(n % 3 == 0 and 'RELEASE' or 'QACK', q, taken[1][1]) \
-    end redis.call('LTRIM', KEYS[2], -40, -1)";
+const QUEUE: &str = "local q, n = KEYS[1], ARGV[1] redis.pcall('QADD', q, n, 'ID', 'j' .. n % 20, 'GROUP', n \
+     % 3, 'DELAY', n % 7 * 20, 'WITHIN', 300) redis.pcall('QADD', q, 'RPUSH e:out ' .. n, 'CALL', 'ID', 'c' \
+     .. n % 5, 'EVERY', 100) redis.pcall('QSAGA', q, 's' .. n, 'STEP', 'LPUSH e:out ' .. n, 'CALL', 'UNDO', \
+     'RPOP e:out', 'CALL', 'STEP', 'x', 'WITHIN', 200) local taken = redis.pcall('QPOP', q, 30 + n % 50, \
+     'COUNT', 3) if type(taken) == 'table' and taken[1] then redis.pcall(n % 3 == 0 and 'RELEASE' or 'QACK', \
+     q, taken[1][1]) end redis.call('LTRIM', KEYS[2], -40, -1)";
 
 /// Documents and filters. A cluster below version 8 refuses them, and nothing happens.
-const MODULES: &str = "local doc, n = KEYS[1], ARGV[1] \
-    redis.pcall('JSON.MERGE', doc, '$', cjson.encode({['m' .. n % 50] = {n / 7, string.rep('x', n)}})) \
-    redis.pcall('JSON.NUMINCRBY', doc, '$..[0]', 0.1) redis.pcall('JSON.DEL', doc, '$.m' .. n % 49) \
-    redis.pcall('BF.INSERT', KEYS[2], 'CAPACITY', 4, 'ITEMS', n) \
-    redis.pcall('CF.INSERTNX', KEYS[3], 'CAPACITY', 16, 'ITEMS', n, n % 9) redis.pcall('CF.DEL', KEYS[3], n % 7) \
-    return {redis.call('DUMP', doc), redis.call('DUMP', KEYS[2]), redis.call('DUMP', KEYS[3])}";
+const MODULES: &str = "local doc, n = KEYS[1], ARGV[1] redis.pcall('JSON.MERGE', doc, '$', \
+     cjson.encode({['m' .. n % 50] = {n / 7, string.rep('x', n)}})) redis.pcall('JSON.NUMINCRBY', doc, \
+     '$..[0]', 0.1) redis.pcall('JSON.DEL', doc, '$.m' .. n % 49) redis.pcall('BF.INSERT', KEYS[2], \
+     'CAPACITY', 4, 'ITEMS', n) redis.pcall('CF.INSERTNX', KEYS[3], 'CAPACITY', 16, 'ITEMS', n, n % 9) \
+     redis.pcall('CF.DEL', KEYS[3], n % 7) return {redis.call('DUMP', doc), redis.call('DUMP', KEYS[2]), \
+     redis.call('DUMP', KEYS[3])}";
 
 /// What `draw` chooses.
 pub(crate) fn lines(draw: u64) -> Vec<Line> {

@@ -84,22 +84,24 @@ kinds! {
     Transfer,
     /// A node is removed and joins anew, under load.
     Replace,
-    /// A node is started with the newer version, or once more with the older one. Only where the nodes begin with that.
+    /// A node is started with the newer version, or once more with the older one. Only where the nodes begin
+    /// with that.
     Upgrade,
 }
 
 use FaultKind::*;
 
-/// About half of all, another half for each seed: what a fault does is easier to see where others are missing, and some
-/// hide what others would do.
+/// About half of all, another half for each seed: what a fault does is easier to see where others are
+/// missing, and some hide what others would do.
 pub(crate) fn drawn(seed: u64) -> Vec<FaultKind> {
     let mut rng = fastrand::Rng::with_seed(seed ^ 0xfa17);
     let all = rng.u8(..4) == 0;
     usual().into_iter().filter(|_| all || rng.bool()).collect()
 }
 
-/// All faults but one that no database tolerates. Two processes with clones of one data directory may each count as the member for nodes
-/// that cannot reach the other, so the member votes twice. `QUORATE_SIM_FAULTS=Twin` demonstrates it.
+/// All faults but one that no database tolerates. Two processes with clones of one data directory may each
+/// count as the member for nodes that cannot reach the other, so the member votes twice.
+/// `QUORATE_SIM_FAULTS=Twin` demonstrates it.
 pub(crate) fn usual() -> Vec<FaultKind> {
     EVERYTHING.iter().copied().filter(|kind| *kind != Twin).collect()
 }
@@ -238,11 +240,13 @@ impl Faults {
         std::mem::take(&mut self.wants_disconnect)
     }
 
-    /// Handles a process that exited by itself. That is correct if its disk failed or its data directory was tampered with.
+    /// Handles a process that exited by itself. That is correct if its disk failed or its data directory was
+    /// tampered with.
     pub(crate) fn ended(&mut self, cluster: &mut SimCluster, n: usize, how: &io::Result<()>) {
         self.record_event(cluster, &format!("node {n} has stopped by itself: {how:?}"));
         if how.is_err() && cluster.newest(n) < cluster.level() {
-            // The node was downgraded, and the cluster version was raised meanwhile. Its data directory is intact.
+            // The node was downgraded, and the cluster version was raised meanwhile. Its data directory is
+            // intact.
             cluster.set_newest(n, NEWEST);
             self.died[n] = Some(cluster.now());
             return self.later(cluster, Mend::Start(n));
@@ -446,7 +450,8 @@ impl Faults {
             PowerLoss => {
                 self.crash(cluster, any, true);
                 if self.everysec {
-                    // It may have less than it acknowledged, and is refused then for as long as the leader leads.
+                    // It may have less than it acknowledged, and is refused then for as long as the leader
+                    // leads.
                     self.operator.suspect(cluster, any);
                 }
             }
@@ -622,8 +627,8 @@ impl Faults {
         }
     }
 
-    /// Whether the cluster can survive this fault now. Damaging one data directory while other voters are recovering would need an operator
-    /// to accept data loss.
+    /// Whether the cluster can survive this fault now. Damaging one data directory while other voters are
+    /// recovering would need an operator to accept data loss.
     fn is_fair(&self, cluster: &SimCluster, kind: FaultKind) -> bool {
         match kind {
             BitFlips | Emptied | RolledBack | Copied | Twin => self.nodes >= 3 && self.is_whole(cluster),

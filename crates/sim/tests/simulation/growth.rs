@@ -75,7 +75,8 @@ impl Growth {
         }
     }
 
-    /// Resumes the drained nodes. Voters are promoted in pairs, so a drained learner can keep a new node from voting.
+    /// Resumes the drained nodes. Voters are promoted in pairs, so a drained learner can keep a new node from
+    /// voting.
     pub(super) fn resume_nodes(&mut self, cluster: &mut SimCluster) {
         let mut client = cluster.connect(cluster.leader().unwrap_or(1));
         for id in 1..=cluster.data_nodes().count() {

@@ -1,7 +1,8 @@
 //! A majority of voters is lost for good, and the operator runs `QUORATE RECOVER ACCEPT-LOSS` (R145).
 //!
-//! A minority is lost first. Every later commit needs all remaining voters, so each of them has every acknowledged write once all logs have
-//! committed something. Then one more node is lost. The usual checkers therefore apply, and no write may be missing.
+//! A minority is lost first. Every later commit needs all remaining voters, so each of them has every
+//! acknowledged write once all logs have committed something. Then one more node is lost. The usual checkers
+//! therefore apply, and no write may be missing.
 
 use std::time::Duration;
 

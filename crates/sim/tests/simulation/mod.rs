@@ -1,10 +1,11 @@
 //! A simulation run: a cluster under load and faults, and the check of its clients' history.
 //!
-//! - Workloads: `workers` (with `choose`, `commands` and `effects`), `bank`, `pipelines`, `searches`, `subscribers`, `users`.
+//! - Workloads: `workers` (with `choose`, `commands` and `effects`), `bank`, `pipelines`, `searches`,
+//!   `subscribers`, `users`.
 //! - Faults and operator actions: `faults`, `damage`, `majority_loss`, `operator`, `growth`.
 //! - Final checks: `verdict`, `types`.
-//! - `regions`, `active_regions` and `runbooks` are separate simulations: of a standby region, of active-active regions, and of an
-//!   operator who follows the runbooks.
+//! - `regions`, `active_regions` and `runbooks` are separate simulations: of a standby region, of
+//!   active-active regions, and of an operator who follows the runbooks.
 
 pub(crate) mod active_regions;
 mod bank;
@@ -54,14 +55,16 @@ const RECOVERY_MAX: Duration = Duration::from_secs(8);
 const SETTLING_MAX: Duration = Duration::from_secs(5);
 /// The same for shards to get their slots.
 const GROWING_MAX: Duration = Duration::from_secs(30);
-/// If nodes still refuse writes after this time, the operator looks for the cause: of two clones of a data directory, one is rejected.
+/// If nodes still refuse writes after this time, the operator looks for the cause: of two clones of a data
+/// directory, one is rejected.
 const REFUSED: Duration = Duration::from_secs(4);
 /// How long the operator may need to replace nodes, once nothing else is broken.
 const REPLACING_MAX: Duration = Duration::from_secs(40);
-/// Under `everysec`, what was acknowledged within this time before all machines lose power may be lost: a second between two
-/// fsyncs, and what they take on slow disks.
+/// Under `everysec`, what was acknowledged within this time before all machines lose power may be lost: a
+/// second between two fsyncs, and what they take on slow disks.
 const WINDOW: Duration = Duration::from_millis(1200);
-/// A leader has sampled all clocks within this time after the faults end; members poll each other twice a second.
+/// A leader has sampled all clocks within this time after the faults end; members poll each other twice a
+/// second.
 const CLOCKS_SAMPLED: Duration = Duration::from_secs(1);
 /// How long what a disk is doing may take.
 const DISK_MAX: Duration = Duration::from_millis(200);
@@ -141,8 +144,8 @@ thread_local! {
 /// `maxmemory` in runs with memory pressure.
 const MEMORY_MAX: u64 = 1 << 20;
 
-/// Exceeds the limit by a few kilobytes for 200 ms out of every 2 s. Only keys with a TTL may be evicted, and the workers have none, so
-/// commands are refused.
+/// Exceeds the limit by a few kilobytes for 200 ms out of every 2 s. Only keys with a TTL may be evicted, and
+/// the workers have none, so commands are refused.
 fn memory() -> u64 {
     let is_short = IS_SHORT.get() && quorate_env::wall_ms() / 200 % 10 == 7;
     WAS_SHORT.set(WAS_SHORT.get() || is_short);
@@ -473,7 +476,8 @@ impl SimulationRun {
         }
     }
 
-    /// Keys that were locked for long stay reserved for commands that have timed out, for up to the shortest `write-timeout`.
+    /// Keys that were locked for long stay reserved for commands that have timed out, for up to the shortest
+    /// `write-timeout`.
     fn wait_for_reservations(&mut self) {
         let kept = self.cluster.reserved_for();
         assert!(kept <= SECOND, "keys are kept for {kept:?}");
@@ -522,7 +526,8 @@ impl SimulationRun {
         }
         self.counters.iter_mut().for_each(|(counters, _)| verify_counters(counters));
         if self.plan.faults.contains(&FaultKind::DiskFull) {
-            // Some of the final reads count as writes, and a node that was suspended has yet to learn that space is free again.
+            // Some of the final reads count as writes, and a node that was suspended has yet to learn that
+            // space is free again.
             self.cluster.run_for(SECOND / 2);
         }
         self.wait_for_reservations();
@@ -612,7 +617,9 @@ impl Drop for SimulationRun {
             let Plan { seed, nodes, witnesses, shards, spreads, grows, duration, everysec, .. } = &self.plan;
             let sync = if *everysec { "everysec" } else { "always" };
             eprintln!(
-                "\n=== seed {seed}: {nodes} nodes ({witnesses} witnesses), {shards} shards (grows: {grows}, spread: {spreads}), {sync}, {duration:?} of faults; at {:?}",
+                "\n\
+                 === seed {seed}: {nodes} nodes ({witnesses} witnesses), {shards} shards (grows: {grows}, \
+                 spread: {spreads}), {sync}, {duration:?} of faults; at {:?}",
                 self.cluster.now()
             );
             eprintln!("{}\nnow:{}", self.faults.story(), self.cluster.describe());

@@ -1,5 +1,5 @@
-//! The operator of a simulation run. It transfers leadership, and replaces nodes with damaged data directories as their messages advise
-//! (`QUORATE NODE REMOVE`, an empty data directory, `--join`).
+//! The operator of a simulation run. It transfers leadership, and replaces nodes with damaged data
+//! directories as their messages advise (`QUORATE NODE REMOVE`, an empty data directory, `--join`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,7 +53,8 @@ impl Operator {
         self.suspects.contains_key(&n)
     }
 
-    /// Whether this node's data directory was changed and not replaced since. The node may exit when it detects that.
+    /// Whether this node's data directory was changed and not replaced since. The node may exit when it
+    /// detects that.
     pub(crate) fn doubts(&self, n: usize) -> bool {
         self.doubts.contains(&n)
     }

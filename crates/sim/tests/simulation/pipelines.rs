@@ -1,5 +1,5 @@
-//! One client writes to several shards in pipelines while others read. A reader that sees a later write of a pipeline must also see the
-//! earlier ones (R40).
+//! One client writes to several shards in pipelines while others read. A reader that sees a later write of a
+//! pipeline must also see the earlier ones (R40).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -40,7 +40,8 @@ struct Line {
 struct Author {
     /// The pipeline that it wrote last.
     last: u64,
-    /// The first one of which something was refused or is unknown, though its node lived on: what stands behind that may be there without it.
+    /// The first one of which something was refused or is unknown, though its node lived on: what stands
+    /// behind that may be there without it.
     excused: Option<u64>,
 }
 
@@ -178,8 +179,8 @@ impl Pipelines {
             let is_missing = |some: &[u64]| some[0] < some[next] && some[next] < excused;
             assert!(
                 !numbers.windows(next + 1).any(is_missing),
-                "program-order: the keys of writer {author} were from pipelines {numbers:?} at {at:?}: a later command was seen \
-                 without an earlier one (R40)"
+                "program-order: the keys of writer {author} were from pipelines {numbers:?} at {at:?}: a \
+                 later command was seen without an earlier one (R40)"
             );
         }
     }

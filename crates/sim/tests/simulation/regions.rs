@@ -1,4 +1,5 @@
-//! Two regions of three nodes each, under the workload of [`RegionHistory`]. Nodes 1 to 3 are `east`, and 4 to 6 are `west`.
+//! Two regions of three nodes each, under the workload of [`RegionHistory`]. Nodes 1 to 3 are `east`, and 4
+//! to 6 are `west`.
 
 use std::time::Duration;
 
@@ -325,7 +326,8 @@ impl TwoRegions {
                     this.order(standby, &["QUORATE", "REGION", "TAKEOVER", primary.0]);
                 }
                 this.disturb(&standby.1, SECOND);
-                // A takeover that is under way finishes before the healing can mistake the old leader for the final one.
+                // A takeover that is under way finishes before the healing can mistake the old leader for the
+                // final one.
                 this.insist(standby.1[0], &["SET", "works", "1"]);
                 this.restore_links();
                 for n in primary.1.into_iter().filter(|_| event == 4) {
@@ -338,7 +340,8 @@ impl TwoRegions {
     }
 }
 
-/// A run with random events. Panics on a violation, and returns the simulated time and the number of acknowledged requests.
+/// A run with random events. Panics on a violation, and returns the simulated time and the number of
+/// acknowledged requests.
 pub(crate) fn run(seed: u64) -> (Duration, usize) {
     let mut rng = fastrand::Rng::with_seed(seed);
     let settings = Settings::default().with("scrub-compare-interval", "1");

@@ -27,7 +27,8 @@ const KEYS: u8 = 8;
 /// Where they publish: two channels, and one of a shard.
 const CHANNELS: [&str; 2] = ["t:c0", "t:c1"];
 const SHARD: &str = "t:shard";
-/// Pub/Sub delivery between nodes recovers within this time: connections that lost data have been closed by then.
+/// Pub/Sub delivery between nodes recovers within this time: connections that lost data have been closed by
+/// then.
 const HEALING: Duration = Duration::from_secs(12);
 /// How many messages each node sends to each in the end.
 const LAST_MESSAGES: usize = 10;
@@ -56,8 +57,8 @@ pub(crate) struct Ways {
     pub(crate) notifies: bool,
     /// Now and then all keys go at once.
     pub(crate) wipes: bool,
-    /// There are several shards. Each reports its own changes in order (R42), so the state of one key says nothing about the cached value
-    /// of another.
+    /// There are several shards. Each reports its own changes in order (R42), so the state of one key says
+    /// nothing about the cached value of another.
     pub(crate) is_sharded: bool,
 }
 
@@ -212,8 +213,8 @@ impl Subscribers {
         }
     }
 
-    /// Compares all remaining cached values, has every client receive a message from every other, and checks the history. The cluster must
-    /// be healthy.
+    /// Compares all remaining cached values, has every client receive a message from every other, and checks
+    /// the history. The cluster must be healthy.
     pub(crate) fn verify(&mut self, cluster: &mut SimCluster) {
         // With shards an old copy counts only at the answer after the one that has shown it.
         for _ in 0..=u8::from(self.ways.is_sharded) {
@@ -343,13 +344,15 @@ fn follow_pair(pair: &mut Pair, cluster: &SimCluster) {
     }
 }
 
-/// Checks that each leader change invalidated the whole cache. `before` is the node's count of leader changes when the client became ready.
+/// Checks that each leader change invalidated the whole cache. `before` is the node's count of leader changes
+/// when the client became ready.
 fn check_leader_invalidations(node: usize, before: Option<u64>, received: u64, cluster: &SimCluster) {
     let now = cluster.stats(node).map(|stats| stats.leader_changes);
     let (Some(now), Some(before)) = (now, before) else { return };
     assert!(
         received >= now - before,
-        "fresh-caches: the leader has changed {} times, and a client of node {node} was told {received} times to drop everything",
+        "fresh-caches: the leader has changed {} times, and a client of node {node} was told {received} \
+         times to drop everything",
         now - before,
     );
 }

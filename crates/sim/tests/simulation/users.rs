@@ -1,4 +1,5 @@
-//! ACL users that are created, lose permissions and are deleted during a simulation run, and their clients: see [`check_journal`].
+//! ACL users that are created, lose permissions and are deleted during a simulation run, and their clients:
+//! see [`check_journal`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -112,7 +113,8 @@ struct Member {
     is_let_in: Option<bool>,
     /// It has been let in, and that was right.
     is_in: bool,
-    /// It listens to the channel of its user; `Some`: how often that had lost the right to when it had begun to, at most.
+    /// It listens to the channel of its user; `Some`: how often that had lost the right to when it had begun
+    /// to, at most.
     listens: bool,
     mutes: Option<u64>,
     /// For each received message, the channel revocation that it was published after.
@@ -299,7 +301,8 @@ impl Users {
                 let message = words(&["PUBLISH", &channel, &then.mutes.to_string()]);
                 vec![note(&journal, MUTED), rule(&["resetchannels"]), message]
             }
-            // On a connection without a write before, it might overtake the loss of the right on its way to another node.
+            // On a connection without a write before, it might overtake the loss of the right on its way to
+            // another node.
             12..14 if line.has_changed => {
                 let mutes = name.mutes.to_string();
                 return line.send(&["PUBLISH", &channel, &mutes], Asked::Plain);

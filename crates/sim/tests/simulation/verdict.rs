@@ -12,7 +12,8 @@ use super::{MS, WINDOW, types};
 /// What was read from each key in the end.
 pub(crate) type Values = BTreeMap<String, Vec<Value>>;
 
-/// What all machines lost when they lost power under `everysec`: writes that were acknowledged within the last second (R8).
+/// What all machines lost when they lost power under `everysec`: writes that were acknowledged within the
+/// last second (R8).
 #[derive(Clone, Copy)]
 pub(super) struct Loss(Duration);
 
@@ -27,7 +28,8 @@ impl Loss {
         ops.iter().partition(|op| op.begin < self.0)
     }
 
-    /// The values that a key may have afterwards: none, or one that was not overwritten before the last second.
+    /// The values that a key may have afterwards: none, or one that was not overwritten before the last
+    /// second.
     fn remains(self, before: &[&Op]) -> Vec<Option<u64>> {
         let written = |op: &Op| match op.kind {
             Kind::Write(value) | Kind::Bulk(value) | Kind::PrivateWrite(value) if !op.is_not_applied() => {

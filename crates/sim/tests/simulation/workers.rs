@@ -65,7 +65,8 @@ struct Waiting {
 enum Answer {
     /// What became of the command.
     Outcome,
-    /// That a transaction has begun. What follows is sent then: outside of a transaction it would mean something else.
+    /// That a transaction has begun. What follows is sent then: outside of a transaction it would mean
+    /// something else.
     Begun(Vec<Line>),
     /// That a command of a transaction waits for its end.
     Queued,

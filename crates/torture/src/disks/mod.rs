@@ -1,7 +1,8 @@
 //! Disk faults (power loss, full disk, bit flips), through one in-memory FUSE file system per node.
 //!
-//! [`tree`] and [`quorate_faultfs`] track what is durable; [`mount`](mod@mount) exposes that to the kernel. The mounts are in a mount namespace
-//! that is private to this process and its children, so they disappear however the tool exits.
+//! [`tree`] and [`quorate_faultfs`] track what is durable; [`mount`](mod@mount) exposes that to the kernel.
+//! The mounts are in a mount namespace that is private to this process and its children, so they disappear
+//! however the tool exits.
 
 mod mount;
 mod tree;
@@ -43,8 +44,8 @@ struct Disk {
 }
 
 impl Disks {
-    /// Mounts one disk in each of these directories, which belong to nodes 1, 2 and so on. An error names what this machine lacks. Call
-    /// this before starting any thread that must see the mounts.
+    /// Mounts one disk in each of these directories, which belong to nodes 1, 2 and so on. An error names
+    /// what this machine lacks. Call this before starting any thread that must see the mounts.
     pub(super) fn mount(dirs: &[PathBuf], seed: u64) -> anyhow::Result<Self> {
         ensure!(
             rustix::process::geteuid().is_root(),
@@ -97,8 +98,8 @@ impl Disks {
         lock(&self.disks[index(id)].tree).set_full(full);
     }
 
-    /// Flips a bit in the log or a snapshot of a node that has exited. Returns a description of the location, or `None` if there is no
-    /// data.
+    /// Flips a bit in the log or a snapshot of a node that has exited. Returns a description of the location,
+    /// or `None` if there is no data.
     pub(super) fn damage(&self, id: u64) -> Option<String> {
         let wanted =
             |path: &str| CORRUPTIBLE_DIRS.iter().any(|part| path.contains(part)) && !path.contains(DROPPED);
@@ -106,15 +107,16 @@ impl Disks {
         Some(format!("{path}, byte {place}"))
     }
 
-    /// Flips a bit in a command in the log of a node that has exited. The log of node `good` has that command too. Returns a description
-    /// of the location, or `None` if the logs have no such command in common.
+    /// Flips a bit in a command in the log of a node that has exited. The log of node `good` has that command
+    /// too. Returns a description of the location, or `None` if the logs have no such command in common.
     pub(super) fn damage_copy(&self, id: u64, good: u64) -> Option<String> {
         /// The start of a unique write's key.
         const KEY: &[u8] = b"note:";
         let logs = |id| lock(&self.disks[index(id)].tree).contents(|path| path.contains(CORRUPTIBLE_DIRS[0]));
         let (files, copies) = (logs(id), logs(good));
         let (path, bytes) = files.iter().rfind(|(_, bytes)| memmem::find(bytes, KEY).is_some())?;
-        // The other node may have compacted older entries, and damage to the last one looks like a torn write.
+        // The other node may have compacted older entries, and damage to the last one looks like a torn
+        // write.
         let places = Vec::from_iter(memmem::rfind_iter(bytes, KEY).skip(3).take(20));
         let at = fastrand::Rng::with_seed(self.seed ^ id ^ *places.first()? as u64).choice(places)?;
         let command = bytes.get(at.checked_sub(4)?..at + 32).filter(|command| command.starts_with(b"SET"))?;
@@ -157,7 +159,8 @@ impl Disk {
 
     fn unmount(&mut self) {
         let Some(session) = self.session.take() else { return };
-        // This fails while the mount is still in use. It then disappears with the namespace when this process exits.
+        // This fails while the mount is still in use. It then disappears with the namespace when this process
+        // exits.
         let _ = session.umount_and_join();
     }
 }
@@ -178,7 +181,8 @@ mod tests {
 
     use super::*;
 
-    /// Mounts two disks in a temporary directory. Prints the reason and returns `None` if this machine cannot mount them.
+    /// Mounts two disks in a temporary directory. Prints the reason and returns `None` if this machine cannot
+    /// mount them.
     fn disks() -> Option<(tempfile::TempDir, Disks)> {
         let dir = tempfile::tempdir().unwrap();
         match Disks::mount(&[dir.path().join("a"), dir.path().join("b")], 1) {

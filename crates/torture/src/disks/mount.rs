@@ -15,7 +15,8 @@ use fuser::{
 
 use super::tree::{Ino, Tree};
 
-/// The TTL for the kernel's caches. It must cache nothing, because a power loss changes the tree without its knowledge.
+/// The TTL for the kernel's caches. It must cache nothing, because a power loss changes the tree without its
+/// knowledge.
 const NO_CACHING: Duration = Duration::ZERO;
 const BLOCK: u32 = 4096;
 

@@ -1,7 +1,8 @@
 //! The files and directories of one disk, by inode number.
 //!
-//! A change is visible immediately, but durable only after an fsync: of the file for its contents, and of the directory for its entries.
-//! POSIX guarantees no more, although common file systems do. The simulator's disk follows the same rules.
+//! A change is visible immediately, but durable only after an fsync: of the file for its contents, and of the
+//! directory for its entries. POSIX guarantees no more, although common file systems do. The simulator's disk
+//! follows the same rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -55,7 +56,8 @@ impl Tree {
         self.full = full;
     }
 
-    /// From now on, a sync succeeds without making anything durable, and a power loss drops all unsynced changes.
+    /// From now on, a sync succeeds without making anything durable, and a power loss drops all unsynced
+    /// changes.
     pub(super) fn ignore_sync(&mut self) {
         self.ignores_sync = true;
     }
@@ -120,8 +122,8 @@ impl Tree {
         Ok(self.file(ino)?.read(offset, len))
     }
 
-    /// Returns the number of bytes written. On a full disk, a write is short or fails. That includes writes to preallocated space, as on a
-    /// copy-on-write file system.
+    /// Returns the number of bytes written. On a full disk, a write is short or fails. That includes writes
+    /// to preallocated space, as on a copy-on-write file system.
     pub(super) fn write(&mut self, ino: Ino, offset: u64, bytes: &[u8]) -> Result<usize, Errno> {
         self.file(ino)?;
         let mut taken = bytes.len();
@@ -184,8 +186,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Flips a bit in the written data of a random file whose path `wanted` accepts. Returns the path and the offset, or `None` if there is
-    /// no such data.
+    /// Flips a bit in the written data of a random file whose path `wanted` accepts. Returns the path and the
+    /// offset, or `None` if there is no such data.
     pub(super) fn flip_random_bit(&mut self, wanted: impl Fn(&str) -> bool) -> Option<(String, u64)> {
         let mut files: Vec<(String, Ino)> =
             self.files().into_iter().filter(|(path, _)| wanted(path)).collect();
@@ -290,7 +292,8 @@ impl Tree {
         }
     }
 
-    /// Frees the inodes that are not open, and that no directory refers to now or could refer to after a power loss.
+    /// Frees the inodes that are not open, and that no directory refers to now or could refer to after a
+    /// power loss.
     fn free_unreachable(&mut self) {
         let mut kept: BTreeSet<Ino> = self.opened.keys().copied().collect();
         let mut dirs = vec![ROOT];

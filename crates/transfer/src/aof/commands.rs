@@ -1,4 +1,5 @@
-//! Parses the commands of an AOF. Unlike the client protocol, the format has no inline commands, but it has annotations.
+//! Parses the commands of an AOF. Unlike the client protocol, the format has no inline commands, but it has
+//! annotations.
 
 use std::io::{BufRead, Read};
 
@@ -19,7 +20,8 @@ pub(super) struct Reader<R> {
     source: R,
     /// Bytes read so far.
     pub(super) offset: u64,
-    /// The end of the last complete command or transaction. At the end of a truncated file it is below `offset`.
+    /// The end of the last complete command or transaction. At the end of a truncated file it is below
+    /// `offset`.
     pub(super) complete: u64,
 }
 
@@ -49,7 +51,8 @@ impl<R: BufRead> Reader<R> {
         }
     }
 
-    /// Returns the arguments of the next command, or an empty list for an annotation. `None` if the file ends first.
+    /// Returns the arguments of the next command, or an empty list for an annotation. `None` if the file ends
+    /// first.
     fn args(&mut self) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
         let Some(line) = self.line(b"*#")? else { return Ok(None) };
         let mut args = Vec::new();

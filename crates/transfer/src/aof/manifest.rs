@@ -1,4 +1,5 @@
-//! Resolves the path on the command line to the input files: a single file, or the parts that an AOF manifest lists.
+//! Resolves the path on the command line to the input files: a single file, or the parts that an AOF manifest
+//! lists.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,8 @@ pub(crate) enum Files {
     MultiPart(Vec<InputFile>),
 }
 
-/// Opens the input files. A part of a multi-part AOF selects the whole AOF, because one part alone lacks writes.
+/// Opens the input files. A part of a multi-part AOF selects the whole AOF, because one part alone lacks
+/// writes.
 pub(crate) fn open(path: &Path) -> anyhow::Result<Files> {
     if path.is_dir() {
         return open_directory(path);
@@ -49,7 +51,8 @@ pub(crate) fn open(path: &Path) -> anyhow::Result<Files> {
     }
     if is_part {
         print_line(format!(
-            "WARNING: {} is one part of an AOF, and no manifest beside it lists it. The writes in the other parts are missing; import the AOF's directory to get them",
+            "WARNING: {} is one part of an AOF, and no manifest beside it lists it. The writes in the other \
+             parts are missing; import the AOF's directory to get them",
             file.name
         ));
     }
@@ -124,7 +127,8 @@ fn parts(manifest: &Path) -> anyhow::Result<Vec<String>> {
     parse(&text).with_context(|| format!("the AOF manifest {}", manifest.display()))
 }
 
-/// Returns the base file, if there is one, and then the incremental files. Skips history files, which a rewrite has replaced.
+/// Returns the base file, if there is one, and then the incremental files. Skips history files, which a
+/// rewrite has replaced.
 fn parse(text: &[u8]) -> anyhow::Result<Vec<String>> {
     let (mut base, mut incremental, mut last_seq) = (None, Vec::new(), 0);
     for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii)) {

@@ -1,7 +1,9 @@
-//! Import of an append-only file (AOF). The importer replays it into a local keyspace, and then imports the resulting keys like those of an
-//! RDB file. A failing command is thus found before anything is written, and repeating part of the import is harmless.
+//! Import of an append-only file (AOF). The importer replays it into a local keyspace, and then imports the
+//! resulting keys like those of an RDB file. A failing command is thus found before anything is written, and
+//! repeating part of the import is harmless.
 //!
-//! TTLs are [postponed](crate::postponed_ttls) during the replay, because a later command may renew a TTL that has long expired.
+//! TTLs are [postponed](crate::postponed_ttls) during the replay, because a later command may renew a TTL
+//! that has long expired.
 //!
 //! `manifest` finds the files of an AOF, and `commands` parses them.
 
@@ -28,7 +30,8 @@ use commands::Reader;
 pub(super) struct Replayed {
     local: LocalKeyspace,
     libraries: Value,
-    /// Identifies the contents, so that an import can be resumed only with the same AOF. It is stored in the checkpoint.
+    /// Identifies the contents, so that an import can be resumed only with the same AOF. It is stored in the
+    /// checkpoint.
     pub(super) identity: String,
     pub(super) commands: u64,
 }
@@ -64,8 +67,8 @@ impl Replayed {
         })
     }
 
-    /// Calls `each` with all function libraries, indexes and keys. The order is the same for the same AOF, and a key's offset is its
-    /// position in that order.
+    /// Calls `each` with all function libraries, indexes and keys. The order is the same for the same AOF,
+    /// and a key's offset is its position in that order.
     pub(super) fn read(&self, mut each: impl FnMut(Item<'_>) -> anyhow::Result<()>) -> anyhow::Result<()> {
         libraries(&self.libraries).try_for_each(|code| each(Item::Function(code.to_vec())))?;
         let (keyspace, mut offset, mut outcome) = (&self.local.keyspace, 0, Ok(()));
@@ -105,8 +108,8 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
-    /// Replays one file, and returns the number of bytes that took effect. Only the last file may be truncated, as with Redis's
-    /// `aof-load-truncated yes`.
+    /// Replays one file, and returns the number of bytes that took effect. Only the last file may be
+    /// truncated, as with Redis's `aof-load-truncated yes`.
     fn replay_file(&mut self, file: &InputFile, is_last: bool) -> anyhow::Result<u64> {
         let (offset, head, rest) = if file.is_rdb() {
             let (end, rest) = file.read_rdb(|item| self.item(item))?;
@@ -130,7 +133,8 @@ impl Replay<'_> {
                 "at offset {end}: the file is truncated, and only the last file of an AOF may be"
             );
             print_line(format!(
-                "WARNING: {} is truncated. The incomplete command or transaction at offset {end} is ignored ({ignored} bytes)",
+                "WARNING: {} is truncated. The incomplete command or transaction at offset {end} is ignored \
+                 ({ignored} bytes)",
                 file.name
             ));
         }

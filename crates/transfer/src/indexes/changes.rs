@@ -1,5 +1,5 @@
-//! Executes the commands that change the definitions of indexes. Each is idempotent, because it runs outside the checkpoint's transaction,
-//! and because FT.INFO is read later than the snapshot of a full sync.
+//! Executes the commands that change the definitions of indexes. Each is idempotent, because it runs outside
+//! the checkpoint's transaction, and because FT.INFO is read later than the snapshot of a full sync.
 
 use quorate_data::index_definition::Definition;
 use quorate_resp::Value;
@@ -39,7 +39,8 @@ const CHANGES: [(&str, Change); 14] = [
 ];
 
 impl Change {
-    /// Looks up a command by its name in lower case. Redis 8 replicates these commands with a leading underscore.
+    /// Looks up a command by its name in lower case. Redis 8 replicates these commands with a leading
+    /// underscore.
     pub(crate) fn named(name: &[u8]) -> Option<Self> {
         let name = name.strip_prefix(b"_").unwrap_or(name);
         CHANGES.iter().find(|(known, _)| known.as_bytes() == name).map(|(_, change)| *change)
@@ -84,13 +85,13 @@ impl Indexes<'_> {
         })
     }
 
-    /// Never deletes documents: the index may cover keys here that it did not cover on the source. Current releases of the module replicate
-    /// the deletions as commands of their own.
+    /// Never deletes documents: the index may cover keys here that it did not cover on the source. Current
+    /// releases of the module replicate the deletions as commands of their own.
     fn drop_index(&mut self, name: &[u8], has_deleted_documents: bool) -> anyhow::Result<()> {
         if has_deleted_documents {
             print_line(format!(
-                "WARNING: the source has dropped the search index {} with its documents. They remain here, unless it has also sent \
-                 their deletions",
+                "WARNING: the source has dropped the search index {} with its documents. They remain here, \
+                 unless it has also sent their deletions",
                 quote_key(name)
             ));
         }

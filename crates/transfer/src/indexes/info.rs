@@ -1,5 +1,5 @@
-//! Converts a RESP2 reply to FT.INFO into the arguments of FT.CREATE. An unknown property of the definition is an error, because the index
-//! could differ without it.
+//! Converts a RESP2 reply to FT.INFO into the arguments of FT.CREATE. An unknown property of the definition
+//! is an error, because the index could differ without it.
 
 use anyhow::{Context, bail, ensure};
 use quorate_resp::Value;

@@ -1,4 +1,5 @@
-//! The definitions of search indexes. An index has no data of its own, so one that cannot be imported is reported, and the import goes on.
+//! The definitions of search indexes. An index has no data of its own, so one that cannot be imported is
+//! reported, and the import goes on.
 //!
 //! | module | contents |
 //! |---|---|

@@ -40,7 +40,8 @@ impl Saved {
         Ok(())
     }
 
-    /// Creates the indexes and aliases. Those that the cluster already has are reported, and stay as they are.
+    /// Creates the indexes and aliases. Those that the cluster already has are reported, and stay as they
+    /// are.
     pub(crate) fn create(&self, target: &mut Connection, left_out: &LeftOut) -> anyhow::Result<()> {
         for Creation { db, what, line } in &self.0 {
             if !target.has_database(*db)? {
@@ -56,7 +57,8 @@ impl Saved {
     pub(crate) fn print(&self) {
         if !self.0.is_empty() {
             print_line(
-                "Redis does not load search indexes from this file. To create them, enter these lines in redis-cli:",
+                "Redis does not load search indexes from this file. To create them, enter these lines in \
+                 redis-cli:",
             );
         }
         let mut selected = 0;

@@ -12,7 +12,8 @@ use crate::progress::{LeftOut, print_line, quote_key};
 
 const LIST: &[&[u8]] = &[b"FT._LIST"];
 
-/// Creates the indexes of the source after a full sync. `has_metadata`: the RDB file has shown that there are some.
+/// Creates the indexes of the source after a full sync. `has_metadata`: the RDB file has shown that there are
+/// some.
 pub(crate) fn copy(
     source: &mut Connection,
     target: &mut Connection,
@@ -39,7 +40,8 @@ pub(crate) fn copy(
     }
     if !all.is_empty() {
         print_line(format!(
-            "read {} search indexes. WARNING: the source does not report these properties, so they are not imported: {}",
+            "read {} search indexes. WARNING: the source does not report these properties, so they are not \
+             imported: {}",
             all.len(),
             Vec::from_iter(unknown).join(", ")
         ));
@@ -54,7 +56,8 @@ pub(crate) fn drop_all(target: &mut Connection, left_out: &LeftOut) -> anyhow::R
     names(&listed).into_iter().try_for_each(|name| indexes.apply(Change::Drop, &[name]))
 }
 
-/// Reports the indexes that only one side has. The cut-over may be another run than the one that has left them out.
+/// Reports the indexes that only one side has. The cut-over may be another run than the one that has left
+/// them out.
 pub(crate) fn compare(source: &mut Connection, target: &mut Connection) -> anyhow::Result<()> {
     let (source, target) = (source.call_raw(0, LIST)?, target.call_raw(0, LIST)?);
     for (side, one, other) in [("source", &source, &target), ("cluster", &target, &source)] {

@@ -1,4 +1,5 @@
-//! Reads the bytes, lengths and strings of an RDB file. Memory is allocated as data arrives, never for a length that is only declared.
+//! Reads the bytes, lengths and strings of an RDB file. Memory is allocated as data arrives, never for a
+//! length that is only declared.
 
 use std::borrow::Cow;
 use std::io::{self, Read};

@@ -1,6 +1,8 @@
-//! A streaming parser for the RDB files of Redis and Valkey. It reads one key at a time from a file or a socket, and trusts no input.
+//! A streaming parser for the RDB files of Redis and Valkey. It reads one key at a time from a file or a
+//! socket, and trusts no input.
 //!
-//! `input` reads the primitive encodings, `shapes` describes the layout of each value type, and `modules` reads the data of modules.
+//! `input` reads the primitive encodings, `shapes` describes the layout of each value type, and `modules`
+//! reads the data of modules.
 
 mod input;
 mod modules;
@@ -148,7 +150,8 @@ fn version(input: &mut Input<impl Read>) -> anyhow::Result<u16> {
             Ok(version)
         }
         _ => bail!(
-            "it is neither an RDB file nor an AOF, or Valkey has compressed the whole file: it begins with \"{}\"",
+            "it is neither an RDB file nor an AOF, or Valkey has compressed the whole file: it begins with \
+             \"{}\"",
             head.escape_ascii()
         ),
     }
@@ -159,7 +162,8 @@ struct Reader<R> {
     version: u16,
     db: u64,
     expire_at_ms: u64,
-    /// Hash templates by ID: the number of shared field names, and their serialized list, which starts with that number.
+    /// Hash templates by ID: the number of shared field names, and their serialized list, which starts with
+    /// that number.
     templates: BTreeMap<u64, (u64, Vec<u8>)>,
     templates_bytes: usize,
 }
@@ -254,8 +258,8 @@ impl<R: Read> Reader<R> {
         })))
     }
 
-    /// Skips a stream. Old versions of Redis could save a wrong length, which Redis still loads. In that case this returns the value with
-    /// the length corrected to the number of entries in its nodes.
+    /// Skips a stream. Old versions of Redis could save a wrong length, which Redis still loads. In that case
+    /// this returns the value with the length corrected to the number of entries in its nodes.
     fn stream(&mut self, after_length: &[Shape]) -> anyhow::Result<Option<Vec<u8>>> {
         const LENGTH_OF_64_BITS: u8 = 0x81;
         let (input, mut entries) = (&mut self.input, 0_u64);

@@ -23,7 +23,8 @@ fn type_name(id: u64) -> String {
     (0..9).map(|n| letters[(id >> (58 - 6 * n)) as usize % 64]).collect()
 }
 
-/// Describes the values of a type that Quorate cannot load. It names the version if Quorate loads another one.
+/// Describes the values of a type that Quorate cannot load. It names the version if Quorate loads another
+/// one.
 fn describe(id: u64) -> String {
     let (name, version) = (type_name(id), id % (1 << VERSION_BITS));
     match (0..1 << VERSION_BITS).any(|other| is_supported(id - version + other)) {
@@ -49,8 +50,8 @@ impl<R: Read> Input<R> {
         Ok(None)
     }
 
-    /// Skips the auxiliary data of a module, and describes it unless it is empty. An unused module, such as search without an index, saves
-    /// nothing or counts of zero.
+    /// Skips the auxiliary data of a module, and describes it unless it is empty. An unused module, such as
+    /// search without an index, saves nothing or counts of zero.
     pub(super) fn module_aux(&mut self) -> anyhow::Result<Option<String>> {
         let (id, _before_or_after_keys) = (self.length()?, self.element()?);
         Ok(self.skip_tagged()?.then(|| match &*type_name(id) {

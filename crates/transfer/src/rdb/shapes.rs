@@ -1,5 +1,5 @@
-//! The layout of each RDB value type. A file does not store the length of a value, so the parser walks the layout to find its end.
-//! Interpreting the value is left to `RESTORE`.
+//! The layout of each RDB value type. A file does not store the length of a value, so the parser walks the
+//! layout to find its end. Interpreting the value is left to `RESTORE`.
 
 use std::io::Read;
 
@@ -27,7 +27,8 @@ const GROUPS: Shape = Each(&[Text, Lengths(3), PENDING, CONSUMERS]);
 const GROUPS_WITH_NACKED: Shape = Each(&[Text, Lengths(3), PENDING, CONSUMERS, IDS]);
 const PRODUCERS: Shape = Each(&[Text, Each(&[Text, Lengths(2)])]);
 
-/// The layout of a type that `RESTORE` accepts unchanged. From type 22 on, Redis and Valkey assign the numbers differently.
+/// The layout of a type that `RESTORE` accepts unchanged. From type 22 on, Redis and Valkey assign the
+/// numbers differently.
 pub(super) fn of(kind: u8, is_valkey: bool) -> Option<&'static [Shape]> {
     Some(match (kind, is_valkey) {
         // Ziplists, intsets and listpacks.
@@ -88,7 +89,8 @@ impl<R: Read> Input<R> {
         Ok(())
     }
 
-    /// Skips an array of Redis 8.8: a length, an optional cursor, and for each element an index, a type tag and the value.
+    /// Skips an array of Redis 8.8: a length, an optional cursor, and for each element an index, a type tag
+    /// and the value.
     pub(super) fn skip_array(&mut self) -> anyhow::Result<()> {
         let (count, has_cursor) = (self.length()?, self.length()? != 0);
         self.skip(&[Lengths(has_cursor.into())])?;

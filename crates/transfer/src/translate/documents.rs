@@ -1,4 +1,5 @@
-//! Replays the JSON writes of an AOF, and records each key whose write is not known to have had the same result on the source.
+//! Replays the JSON writes of an AOF, and records each key whose write is not known to have had the same
+//! result on the source.
 
 use std::collections::BTreeSet;
 
@@ -172,7 +173,8 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Checks the numbers at the path. RedisJSON computes with signed integers and doubles, and Valkey JSON may compute with doubles only.
+    /// Checks the numbers at the path. RedisJSON computes with signed integers and doubles, and Valkey JSON
+    /// may compute with doubles only.
     fn doubt_of_numbers(&self, to: &mut impl Destination) -> anyhow::Result<Doubt> {
         let Some(path) = CommonPath::parse(self.path) else { return Ok(None) };
         let found = to.query(&[b"JSON.GET", self.key, &path.text])?;

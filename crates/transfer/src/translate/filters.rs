@@ -1,6 +1,7 @@
 //! Finds the filters of an AOF that depend on the defaults of the source, which its configuration can change.
 //!
-//! Other settings give other false positives. A filter then skips or deletes other items, and can have false negatives.
+//! Other settings give other false positives. A filter then skips or deletes other items, and can have false
+//! negatives.
 
 use quorate_resp::Value;
 
@@ -8,7 +9,8 @@ use super::{Destination, Uncertain, is};
 
 const DEFAULT_SIZE: &str =
     "the AOF creates this filter with the default capacity or error rate, which the source may have changed";
-const ITEM_REFUSED: &str = "this filter has default settings, which the source may have changed, and it has not added or not found an item";
+const ITEM_REFUSED: &str = "this filter has default settings, which the source may have changed, and it has \
+     not added or not found an item";
 
 const HIGH_ERROR_RATE: &str =
     "the AOF creates this filter with an error rate above 0.25, which only some releases of RedisBloom lower";
@@ -32,7 +34,8 @@ impl Family {
         }
     }
 
-    /// Checks a command that adds items, and may create the filter. `rest` has its options and items, if it can have options.
+    /// Checks a command that adds items, and may create the filter. `rest` has its options and items, if it
+    /// can have options.
     pub(super) fn check_creation(
         self,
         key: &[u8],
@@ -79,7 +82,8 @@ impl Family {
 }
 
 impl Uncertain {
-    /// Checks the reply to a command of a module. The source may have added the item that a cuckoo filter has skipped here.
+    /// Checks the reply to a command of a module. The source may have added the item that a cuckoo filter has
+    /// skipped here.
     pub(crate) fn check_reply(&mut self, args: &[&[u8]], reply: &Value) {
         let is_cuckoo = args[0].get(..3).is_some_and(|prefix| is(prefix, "cf."));
         let items = reply.as_array().unwrap_or(std::slice::from_ref(reply));

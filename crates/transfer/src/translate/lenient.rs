@@ -1,4 +1,5 @@
-//! Malformed commands that a server executes and replicates as the client wrote them. Quorate refuses these forms.
+//! Malformed commands that a server executes and replicates as the client wrote them. Quorate refuses these
+//! forms.
 
 use quorate_resp::parse_integer;
 
@@ -7,7 +8,8 @@ use super::{Words, is};
 /// The options of SET that compare the old value, each followed by an argument.
 const COMPARISONS: [&str; 4] = ["ifeq", "ifne", "ifdeq", "ifdne"];
 
-/// Valkey doubles the number of fields of HSETEX before it checks it, and that can overflow to the right number.
+/// Valkey doubles the number of fields of HSETEX before it checks it, and that can overflow to the right
+/// number.
 pub(super) fn wrap_field_count(words: &mut Words<'_>) {
     let keyword = (2..words.len() - 1).find(|at| is(&words[*at], "fields"));
     keyword.into_iter().for_each(|at| map_integer(words, at + 1, |count| count & i64::MAX));

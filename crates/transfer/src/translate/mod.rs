@@ -1,4 +1,5 @@
-//! Translates a command from a replication stream or an AOF into client commands that have the same effect on Quorate.
+//! Translates a command from a replication stream or an AOF into client commands that have the same effect on
+//! Quorate.
 //!
 //! | module | translates |
 //! |---|---|
@@ -100,7 +101,8 @@ impl Translator<'_> {
                 self.left_out.record(streams::PRODUCERS, args.get(1).copied());
                 return Ok(());
             }
-            // SCRIPT matters only for a Redis 6.2 that replicates scripts verbatim, and without it EVALSHA fails visibly.
+            // SCRIPT matters only for a Redis 6.2 that replicates scripts verbatim, and without it EVALSHA
+            // fails visibly.
             b"script" if !to.has(b"SCRIPT")? => return Ok(()),
             _ => {}
         }
@@ -151,7 +153,8 @@ impl Translator<'_> {
             }
             "rename" | "renamenx" | "copy" => {
                 to.uncertain().into_iter().for_each(|keys| keys.pass_on(args[1], args[2]));
-                // The source key may have been skipped. The old value of the destination must be removed in any case.
+                // The source key may have been skipped. The old value of the destination must be removed in
+                // any case.
                 if self.options.skip_unsupported && name != "renamenx" && args[1] != args[2] && args.len() < 5
                 {
                     self.send(&[b"DEL", args[2]], to)?;
@@ -225,7 +228,8 @@ impl Translator<'_> {
         }
     }
 
-    /// Sends a translated command. Substitutes a synonym if the command is disabled, and splits it if it has too many arguments.
+    /// Sends a translated command. Substitutes a synonym if the command is disabled, and splits it if it has
+    /// too many arguments.
     fn send(&self, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
         let mut name = args[0];
         if !to.has(name)? {
@@ -260,7 +264,8 @@ impl Translator<'_> {
         self.send(&[b"DEL", key], to)
     }
 
-    /// Handles a failed command of a running source. Returns the keys that the cut-over must check because of it.
+    /// Handles a failed command of a running source. Returns the keys that the cut-over must check because of
+    /// it.
     pub(super) fn failed_with_source(&self, args: &[&[u8]], error: &str) -> anyhow::Result<Option<Scope>> {
         let key = keys_of(args).next();
         if key.is_none() || !is_about_command(error) || is_harmless(error) {
@@ -294,13 +299,14 @@ impl Translator<'_> {
     }
 }
 
-/// Whether another primary has deleted that library, or the source has replicated a BF.ADD that failed there too.
+/// Whether another primary has deleted that library, or the source has replicated a BF.ADD that failed there
+/// too.
 fn is_harmless(error: &str) -> bool {
     matches!(error, "ERR Library not found" | "ERR non scaling filter is full")
 }
 
-/// Whether a command may have an option that Quorate lacks, or need a key that was skipped. False for errors about the state of the
-/// cluster, such as OOM and NOPERM.
+/// Whether a command may have an option that Quorate lacks, or need a key that was skipped. False for errors
+/// about the state of the cluster, such as OOM and NOPERM.
 fn is_about_command(error: &str) -> bool {
     let code = error.split(' ').next().unwrap_or_default();
     // Many errors of the modules have no code.
@@ -320,8 +326,8 @@ fn is_by_polygon(args: &[&[u8]]) -> bool {
     args[2..].windows(2).any(|pair| is(pair[1], "bypolygon") && !is(pair[0], "frommember"))
 }
 
-/// For a command with more arguments than Quorate accepts, returns the index of its first element if the elements can be split over several
-/// commands.
+/// For a command with more arguments than Quorate accepts, returns the index of its first element if the
+/// elements can be split over several commands.
 fn split_point(args: &[&[u8]]) -> Option<usize> {
     if args.len() <= ARGS_MAX {
         return None;

@@ -1,7 +1,7 @@
 //! The documents and filters of an AOF whose value may differ from that on the source.
 //!
-//! A live import [corrects such keys](crate::recopy) at the cut-over. An AOF has no source to compare with. Each of its commands is
-//! therefore known to have the same result, or its key is reported.
+//! A live import [corrects such keys](crate::recopy) at the cut-over. An AOF has no source to compare with.
+//! Each of its commands is therefore known to have the same result, or its key is reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +34,8 @@ pub(crate) struct Uncertain {
     pub(super) writer: Writer,
     /// The first reason for each key.
     reasons: BTreeMap<Vec<u8>, &'static str>,
-    /// The cuckoo filters whose header was loaded, but none of their data. Many releases of RedisBloom log only the header.
+    /// The cuckoo filters whose header was loaded, but none of their data. Many releases of RedisBloom log
+    /// only the header.
     without_data: BTreeSet<Vec<u8>>,
     /// The filters that were created with their capacity, but with the default of another setting.
     pub(super) with_defaults: BTreeSet<Vec<u8>>,
@@ -94,8 +95,8 @@ impl Uncertain {
             self.with_defaults.iter().find(|key| exists(key) && !self.reasons.contains_key(*key))
         {
             print_line(format!(
-                "note: the AOF does not state all settings of some filters, such as key {}. They have all their items, and the default \
-                 settings even if the source had others",
+                "note: the AOF does not state all settings of some filters, such as key {}. They have all \
+                 their items, and the default settings even if the source had others",
                 quote_key(key)
             ));
         }

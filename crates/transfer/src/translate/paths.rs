@@ -1,7 +1,7 @@
 //! The JSON paths that select the same values in Quorate, RedisJSON and Valkey JSON.
 //!
-//! They consist of names without escapes, indexes and wildcards. The servers disagree on filters, slices, unions and `..`, so this is a
-//! grammar of its own, which stays the same when that of Quorate grows.
+//! They consist of names without escapes, indexes and wildcards. The servers disagree on filters, slices,
+//! unions and `..`, so this is a grammar of its own, which stays the same when that of Quorate grows.
 
 use quorate_data::types::json::{is_literal_name, is_portable_name};
 use quorate_resp::parse_integer;
@@ -11,7 +11,8 @@ use quorate_resp::parse_integer;
 pub(super) struct CommonPath {
     /// The same path in the syntax with `$`, whose replies list all matches.
     pub(super) text: Vec<u8>,
-    /// For each negative index, the path of its arrays and the length that they need. RedisJSON takes the first element of a shorter one.
+    /// For each negative index, the path of its arrays and the length that they need. RedisJSON takes the
+    /// first element of a shorter one.
     pub(super) needed_lengths: Vec<(Vec<u8>, u64)>,
     pub(super) has_wildcard: bool,
     /// A segment follows a wildcard.

@@ -10,7 +10,8 @@ pub(super) const PRODUCERS: &str =
     "IDMP producer IDs, by which XADD detects retries (the entries are imported)";
 
 impl Translator<'_> {
-    /// XADD and XTRIM. A primary makes trimming exact but leaves LIMIT in, and it sends the generated ID together with the producer.
+    /// XADD and XTRIM. A primary makes trimming exact but leaves LIMIT in, and it sends the generated ID
+    /// together with the producer.
     pub(super) fn add_or_trim(
         &self,
         args: &[&[u8]],
@@ -53,7 +54,8 @@ impl Translator<'_> {
         self.send(&[head, &trim, rest].concat(), to)
     }
 
-    /// Before Redis 7.2, XSETID accepts an ID below that of a deleted entry. This lowers the highest deleted ID first.
+    /// Before Redis 7.2, XSETID accepts an ID below that of a deleted entry. This lowers the highest deleted
+    /// ID first.
     pub(super) fn allow_last_id(&self, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
         let info = to.query(&[b"XINFO", b"STREAM", args[1]])?;
         let text = |name| field(&info, name).and_then(|id| id.as_bytes());

@@ -64,8 +64,9 @@ pub(super) fn postpone_option(words: &mut Words<'_>, at: usize) {
     }
 }
 
-/// Removes the TTL options from `at` on, and returns the last one, which counts if a client has repeated the option. Other repeated
-/// flags are removed too. `option_len` returns the number of words of any other option.
+/// Removes the TTL options from `at` on, and returns the last one, which counts if a client has repeated the
+/// option. Other repeated flags are removed too. `option_len` returns the number of words of any other
+/// option.
 fn take_expiry(
     words: &mut Words<'_>,
     mut at: usize,
@@ -105,7 +106,8 @@ impl Translator<'_> {
         ms.min(MEMBER_MS_MAX)
     }
 
-    /// Postpones the TTL of HSETEX, HGETEX and SADDEX, whose options may come before or after the elements of `width` words.
+    /// Postpones the TTL of HSETEX, HGETEX and SADDEX, whose options may come before or after the elements of
+    /// `width` words.
     pub(super) fn postpone_option_of_members(&self, width: usize, words: &mut Words<'_>) {
         if let Some(ms) = take_expiry(words, 2, |rest| list_len(rest, width).unwrap_or(1)) {
             let time = postponed_word(self.member_ms(ms, &words[1]));
@@ -113,8 +115,8 @@ impl Translator<'_> {
         }
     }
 
-    /// Translates HEXPIRE and its relatives. Valkey replicates all named fields with all conditions, but Quorate accepts only one
-    /// condition.
+    /// Translates HEXPIRE and its relatives. Valkey replicates all named fields with all conditions, but
+    /// Quorate accepts only one condition.
     pub(super) fn expire_members(
         &self,
         unit: &str,
@@ -130,7 +132,8 @@ impl Translator<'_> {
         let (keyword, mut members) = (args[list.start], args[list.start + 2..list.end].to_vec());
         // GT implies XX, because a field without a TTL never expires.
         options.retain(|option| !((gt || lt) && is(option, "xx")));
-        // Evaluate the condition here: no single condition means XX LT, and postponed TTLs do not compare correctly with late ones.
+        // Evaluate the condition here: no single condition means XX LT, and postponed TTLs do not compare
+        // correctly with late ones.
         if xx && lt || (gt || lt) && self.has_late_ttls.load(SeqCst) {
             let reply =
                 to.query(&[&[format!("{family}PEXPIRETIME").as_bytes(), key], &args[list]].concat())?;

@@ -1,7 +1,8 @@
 //! The crate `redis`: see `tests/clients/conftest.py`.
 //!
-//! Connections with one address, of a node that survives: no command may fail, and none may take effect twice. And a cluster
-//! client, told of all nodes, which repeats commands by itself: what was acknowledged is there.
+//! Connections with one address, of a node that survives: no command may fail, and none may take effect
+//! twice. And a cluster client, told of all nodes, which repeats commands by itself: what was acknowledged is
+//! there.
 
 mod play;
 
@@ -144,8 +145,9 @@ struct Account {
     again: usize,
 }
 
-/// Setting again does no harm, so that is done until it has worked. Counting is not repeated by the application. A connection
-/// to a cluster tries the node that it knows as leader for ever: after an error, the application asks for a new one.
+/// Setting again does no harm, so that is done until it has worked. Counting is not repeated by the
+/// application. A connection to a cluster tries the node that it knows as leader for ever: after an error,
+/// the application asks for a new one.
 fn cluster_caller(play: &Play, cluster: &ClusterClient, who: u32) -> Account {
     let mut c = cluster.get_connection().expect("a cluster");
     let mut account = Account { who, ..Account::default() };
@@ -179,7 +181,8 @@ fn set_and_get(c: &mut ClusterConnection, key: &str, n: usize) -> RedisResult<()
     Ok(())
 }
 
-/// The client repeats what was under way when its connection broke: for each caller one command may have taken effect twice.
+/// The client repeats what was under way when its connection broke: for each caller one command may have
+/// taken effect twice.
 fn check(account: &Account, c: &mut ClusterConnection) {
     for n in 0..account.sets {
         let value: Option<usize> = c.get(format!("key:{}:{n}", account.who)).unwrap();
@@ -239,7 +242,8 @@ fn main() {
             "an update between WATCH and EXEC was lost"
         );
         assert!(seen.into_iter().eq(0..entries) && taken.into_iter().eq(0..entries));
-        // At most once, in order; and neither of the two nodes died: nothing excuses a message of the time after.
+        // At most once, in order; and neither of the two nodes died: nothing excuses a message of the time
+        // after.
         assert!(
             heard.is_sorted_by(|a, b| a < b) && (first..messages).all(|n| heard.contains(&n)),
             "{heard:?}"

@@ -43,8 +43,8 @@ impl Play {
         self.killed.load(SeqCst)
     }
 
-    /// Calls `round` with numbers from 0: `count` of them before the kill, as many as there is time for around it, and
-    /// `count` after it. Returns how many there were.
+    /// Calls `round` with numbers from 0: `count` of them before the kill, as many as there is time for
+    /// around it, and `count` after it. Returns how many there were.
     pub(crate) fn rounds(&self, count: usize, mut round: impl FnMut(usize)) -> usize {
         (0..count).for_each(&mut round);
         if self.busy.fetch_sub(1, SeqCst) == 1 {

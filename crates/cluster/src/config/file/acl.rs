@@ -1,4 +1,5 @@
-//! Adapts ACL rules of Redis 8, Valkey and modules that Quorate does not support. A user never gets more permissions than its line grants.
+//! Adapts ACL rules of Redis 8, Valkey and modules that Quorate does not support. A user never gets more
+//! permissions than its line grants.
 
 use quorate_keyspace::acl::Acl;
 
@@ -57,8 +58,9 @@ impl Dropped {
         let mut notes = Vec::new();
         if !self.restrictions.is_empty() {
             notes.push(format!(
-                "user {name}: {} cannot be enforced, because Quorate's ACL rules apply to all databases. The user or selector is \
-                 denied all commands (-@all): grant commands with ACL SETUSER, and restrict them by key",
+                "user {name}: {} cannot be enforced, because Quorate's ACL rules apply to all databases. The \
+                 user or selector is denied all commands (-@all): grant commands with ACL SETUSER, and \
+                 restrict them by key",
                 self.restrictions.join(" ")
             ));
         }

@@ -1,4 +1,5 @@
-//! Names that Redis 6.2 to 8.8, Valkey 8 to 9.1 or their modules have, and that the tables of parameters and commands lack.
+//! Names that Redis 6.2 to 8.8, Valkey 8 to 9.1 or their modules have, and that the tables of parameters and
+//! commands lack.
 //!
 //! A file may use them. Any other unknown name is a typo, and is refused.
 
@@ -90,14 +91,15 @@ const MODULE_PREFIXES: &[&str] = &["bf-", "cf-", "search-", "ts-", "vset-"];
 /// Lines that are not parameters.
 const DIRECTIVES: &[&str] = &["include", "listen", "loadmodule", "rename-command", "user"];
 
-/// Commands, subcommands and ACL categories of other servers. A name that Quorate itself implements has no effect in this list.
-const COMMANDS: &str = "\
-    @array @cms @tdigest @timeseries @topk \
-    arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring arscan \
-    arseek arset client|capa client|import-source cluster|cancelslotmigrations cluster|flushslot cluster|getslotmigrations \
-    cluster|migrateslots cluster|migration cluster|slot-stats cluster|syncslots clusterscan commandlog delex delifeq digest \
-    host: hotkeys increx msetex post script|show sflush stralgo trimslots \
-    vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim xcfgset xidmprecord";
+/// Commands, subcommands and ACL categories of other servers. A name that Quorate itself implements has no
+/// effect in this list.
+const COMMANDS: &str = "@array @cms @tdigest @timeseries @topk arcount ardel ardelrange arget argetrange \
+     argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring arscan arseek arset \
+     client|capa client|import-source cluster|cancelslotmigrations cluster|flushslot \
+     cluster|getslotmigrations cluster|migrateslots cluster|migration cluster|slot-stats cluster|syncslots \
+     clusterscan commandlog delex delifeq digest host: hotkeys increx msetex post script|show sflush stralgo \
+     trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
+     xcfgset xidmprecord";
 
 /// The position in the table of the parameter that a file calls `name`.
 pub(super) fn position_of(name: &str) -> Option<usize> {
@@ -105,7 +107,8 @@ pub(super) fn position_of(name: &str) -> Option<usize> {
     parameters::position_of(alias.map_or(name, |(_, name)| name))
 }
 
-/// Whether `name`, which is in lower case and not in the table, is a parameter of another server or of a module.
+/// Whether `name`, which is in lower case and not in the table, is a parameter of another server or of a
+/// module.
 pub(super) fn is_parameter(name: &str) -> bool {
     let is_of_module = name.contains('.') || MODULE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     // `ts-port` is a typo.

@@ -1,7 +1,8 @@
 //! Resolves relative paths in a Redis configuration file.
 //!
-//! Redis changes its working directory at a `dir` line, so relative paths are resolved against that directory. Released versions of Quorate
-//! used the working directory of the process, which remains the fallback.
+//! Redis changes its working directory at a `dir` line, so relative paths are resolved against that
+//! directory. Released versions of Quorate used the working directory of the process, which remains the
+//! fallback.
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +25,8 @@ pub(super) struct Resolved {
     pub(super) note: Option<String>,
 }
 
-/// Resolves `pattern`, which may have wildcards. A path without wildcards is returned even if it does not exist.
+/// Resolves `pattern`, which may have wildcards. A path without wildcards is returned even if it does not
+/// exist.
 pub(super) fn find(files: &dyn Files, dir: Option<&Path>, pattern: &str) -> Result<Resolved, String> {
     let has_wildcard = pattern.contains(['*', '?', '[']);
     if !has_wildcard {

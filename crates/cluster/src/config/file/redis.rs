@@ -1,7 +1,8 @@
-//! Reads configuration files of Redis 6.2 to 8.8 and Valkey 8 to 9.1. A line is a name and its values, separated by spaces.
+//! Reads configuration files of Redis 6.2 to 8.8 and Valkey 8 to 9.1. A line is a name and its values,
+//! separated by spaces.
 //!
-//! Every line takes effect, is reported in a note, or is rejected. A line is rejected if Redis rejects it too, or if the node would
-//! otherwise lack the protection or replication that the line asks for.
+//! Every line takes effect, is reported in a note, or is rejected. A line is rejected if Redis rejects it
+//! too, or if the node would otherwise lack the protection or replication that the line asks for.
 
 use std::path::{Path, PathBuf};
 
@@ -97,7 +98,8 @@ impl Reader<'_> {
             ("rename-command", [old, new]) => self.rename(old, new),
             ("loadmodule", [path, ..]) => {
                 self.note(&format!(
-                    "loadmodule {path} is ignored: JSON, search, Bloom filters and cuckoo filters are built in, and other modules are unavailable"
+                    "loadmodule {path} is ignored: JSON, search, Bloom filters and cuckoo filters are built \
+                     in, and other modules are unavailable"
                 ));
                 Ok(())
             }
@@ -106,9 +108,11 @@ impl Reader<'_> {
                 Err(format!("{name}: wrong number of arguments"))
             }
             ("sentinel", _) => Err("this is a file of Redis Sentinel, which is not needed here".to_owned()),
-            (id, [_, _, ..]) if id.len() == 40 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) => Err(
-                "this is the cluster-config-file of a Redis Cluster, which is not needed here: name the other nodes with --join".to_owned()
-            ),
+            (id, [_, _, ..]) if id.len() == 40 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+                Err("this is the cluster-config-file of a Redis Cluster, which is not needed here: name the \
+                 other nodes with --join"
+                    .to_owned())
+            }
             ("save", []) => self.parameter(name, &[String::new()]),
             _ => self.parameter(name, values),
         }
@@ -136,7 +140,8 @@ impl Reader<'_> {
             _ if takes_several(parameter.name, parameter.kind) => values.join(" "),
             _ => {
                 return Err(format!(
-                    "{name} takes one value: put it in quotes if there are spaces in it, and comments on lines of their own"
+                    "{name} takes one value: put it in quotes if there are spaces in it, and comments on \
+                     lines of their own"
                 ));
             }
         };
@@ -193,8 +198,8 @@ impl Reader<'_> {
         }))
     }
 
-    /// A relative `dir` is resolved against the previous one. Released versions used the working directory, so an existing data directory
-    /// there takes precedence.
+    /// A relative `dir` is resolved against the previous one. Released versions used the working directory,
+    /// so an existing data directory there takes precedence.
     fn change_dir(&mut self, value: String) -> String {
         let has_node = self.files.canonical(&Path::new(&value).join("identity")).is_some();
         let dir = match &self.state.dir {
@@ -221,7 +226,8 @@ impl Reader<'_> {
         }
         let instead = parameter.doc.trim_start_matches(parameters::FIXED);
         if is_replicaof {
-            // Ignoring the line would start a second, empty database where clients expect a replica of the first.
+            // Ignoring the line would start a second, empty database where clients expect a replica of the
+            // first.
             return Err(format!(
                 "{name} {written}: {instead} Remove the line to start a database of its own"
             ));

@@ -53,7 +53,8 @@ impl Edits {
     }
 }
 
-/// Returns the file's text updated to the running values, or `None` if it is up to date. Parameters that need a restart are left unchanged.
+/// Returns the file's text updated to the running values, or `None` if it is up to date. Parameters that need
+/// a restart are left unchanged.
 ///
 /// # Errors
 /// The file is no longer a valid configuration.
@@ -83,7 +84,8 @@ pub fn rewrite(
         Syntax::Redis => rewrite_redis,
     };
     let mut new = write(&old, &changed, false)?;
-    // A later `include` may override a line that was updated in place. Such values move to the end of the file.
+    // A later `include` may override a line that was updated in place. Such values move to the end of the
+    // file.
     let in_file = read(new.as_bytes())?;
     let missed = Edits { values: differing(&in_file, running.config), ..Edits::default() };
     if !missed.values.is_empty() {
@@ -102,7 +104,8 @@ fn differing(in_file: &Config, running: &Config) -> Vec<(&'static Parameter, Str
     values.collect()
 }
 
-/// The lines of all current users but the `external` ones, if they differ from the users that the file defines.
+/// The lines of all current users but the `external` ones, if they differ from the users that the file
+/// defines.
 fn users(in_file: &Config, running: &Acl, external: &[Vec<u8>]) -> Option<Vec<String>> {
     let external = BTreeSet::from_iter(external.iter().map(Vec::as_slice));
     let lines = |users: &Acl| -> Vec<Vec<u8>> {

@@ -2,8 +2,8 @@
 
 use super::FileError;
 
-/// Strips a byte order mark, decodes UTF-16 and normalizes line endings to `\n`. Invalid UTF-8 is tolerated only in comment lines, because
-/// elsewhere its meaning would be ambiguous.
+/// Strips a byte order mark, decodes UTF-16 and normalizes line endings to `\n`. Invalid UTF-8 is tolerated
+/// only in comment lines, because elsewhere its meaning would be ambiguous.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, FileError> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
@@ -40,7 +40,8 @@ fn utf8(bytes: &[u8]) -> Result<String, FileError> {
             // Decode as Latin-1, the most likely encoding.
             Err(_) if is_comment() => text.extend(line.iter().map(|byte| char::from(*byte))),
             Err(_) => {
-                let why = "it is not UTF-8, which only comments on lines of their own need not be: save the file in UTF-8";
+                let why = "it is not UTF-8, which only comments on lines of their own need not be: save the \
+                           file in UTF-8";
                 return Err(FileError::new(at + 1, why));
             }
         }

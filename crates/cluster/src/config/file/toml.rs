@@ -8,8 +8,8 @@ use super::super::{Config, ConfigError};
 impl Config {
     /// Reads a TOML configuration on top of the defaults.
     ///
-    /// A value may be a string, a number, a boolean, or a list of these (joined by spaces). Values are not checked against each other. See
-    /// [`Self::check`].
+    /// A value may be a string, a number, a boolean, or a list of these (joined by spaces). Values are not
+    /// checked against each other. See [`Self::check`].
     pub fn from_toml(text: &str) -> Result<Self, ConfigError> {
         let config = Self::default();
         read(&config, text)?;

@@ -1,7 +1,7 @@
 //! Splitting and quoting of the words in a Redis configuration line.
 
-/// Splits a line into words. In double quotes, `\n \r \t \a \b \xHH` are escapes and `\` takes any other character literally. In single
-/// quotes, the only escape is `\'`.
+/// Splits a line into words. In double quotes, `\n \r \t \a \b \xHH` are escapes and `\` takes any other
+/// character literally. In single quotes, the only escape is `\'`.
 pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
     const UNBALANCED: &str =
         "unbalanced quotes: a closing quote is followed by a space or the end of the line";
@@ -31,8 +31,8 @@ pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// Reads a quoted string after its opening quote, and returns the rest of the line. `None` if the quote is unclosed or not followed by
-/// whitespace.
+/// Reads a quoted string after its opening quote, and returns the rest of the line. `None` if the quote is
+/// unclosed or not followed by whitespace.
 fn quoted<'a>(quote: u8, mut rest: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
     let hex = |digits: &[u8]| -> Option<u8> {
         let digits =

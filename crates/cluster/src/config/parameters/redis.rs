@@ -1,7 +1,7 @@
 //! Redis 7.2 parameters that exist only for compatibility.
 //!
-//! Parameters with *no effect* are accepted and shown, but tune something that Quorate does not have. *Fixed* parameters would promise
-//! behavior that Quorate does not provide, so they accept only their default.
+//! Parameters with *no effect* are accepted and shown, but tune something that Quorate does not have. *Fixed*
+//! parameters would promise behavior that Quorate does not provide, so they accept only their default.
 
 use super::{INT_MAX, Parameter, bytes, count, milliseconds, node, seconds};
 use crate::config::kind::Kind;
@@ -70,7 +70,8 @@ pub(super) const REDIS: &[Parameter] = &[
         )
         .doc(
             "Fixed: users are stored in the replicated log, and each ACL SETUSER is durable when it returns. \
-             At startup, a Redis configuration file, the environment or `--set` may name a file of initial users.",
+             At startup, a Redis configuration file, the environment or `--set` may name a file of initial \
+             users.",
         ),
     no_effect("active-defrag-max-scan-fields", count(1, i64::MAX), "1000", DEFRAG),
     no_effect("active-expire-effort", count(1, 10), "1", EXPIRY),
@@ -82,7 +83,8 @@ pub(super) const REDIS: &[Parameter] = &[
     no_effect_bool(
         "aof-load-truncated",
         "yes",
-        "No effect: a torn tail of the log is always truncated, and any other corruption is repaired from other nodes.",
+        "No effect: a torn tail of the log is always truncated, and any other corruption is repaired from \
+         other nodes.",
     ),
     no_effect_bool("aof-rewrite-incremental-fsync", "yes", AOF),
     no_effect_bool("aof-timestamp-enabled", "no", "No effect: every log entry has a timestamp."),

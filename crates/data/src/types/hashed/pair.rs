@@ -7,8 +7,8 @@ use quorate_memory::{Footprint, Mover, Visitor};
 /// The maximum combined length that is stored inline.
 const INLINE_LEN_MAX: usize = 21;
 
-/// Up to this length, each clone owns a copy, which saves the reference counts. Longer pairs are shared, because copying a whole leaf of
-/// them would take too long.
+/// Up to this length, each clone owns a copy, which saves the reference counts. Longer pairs are shared,
+/// because copying a whole leaf of them would take too long.
 const OWN_LEN_MAX: usize = 256;
 
 /// A key and a value. It occupies 24 bytes, plus an allocation if their combined length exceeds 21 bytes.

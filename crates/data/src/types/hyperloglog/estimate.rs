@@ -1,6 +1,7 @@
 //! The cardinality estimator.
 //!
-//! It uses only basic arithmetic and square roots, which round identically on every machine (R12), in the same order as Redis.
+//! It uses only basic arithmetic and square roots, which round identically on every machine (R12), in the
+//! same order as Redis.
 
 use super::{REGISTERS, RUN_BITS};
 
@@ -14,7 +15,8 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    /// Counts all registers. They have few different values, so one vectorized pass for each value is faster than one pass for all.
+    /// Counts all registers. They have few different values, so one vectorized pass for each value is faster
+    /// than one pass for all.
     #[inline(always)]
     pub(super) fn of(registers: &[u8; REGISTERS]) -> Self {
         const COLUMNS: usize = 128;
@@ -48,7 +50,8 @@ impl Histogram {
         self.0[usize::from(value % 64)] += len as u32;
     }
 
-    /// Estimates the cardinality. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", section 4.
+    /// Estimates the cardinality. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches",
+    /// section 4.
     pub(super) fn estimate(&self) -> u64 {
         /// 1 / (2 ln 2).
         const ALPHA: f64 = 0.721_347_520_444_481_7;

@@ -6,7 +6,8 @@
 //! | `01llllll llllllll` | `l` + 1 zeros |
 //! | `1vvvvvll` | `l` + 1 registers of value `v` + 1 |
 //!
-//! The same registers have several encodings, and clients can read the string. Runs are therefore split and merged exactly as in Redis.
+//! The same registers have several encodings, and clients can read the string. Runs are therefore split and
+//! merged exactly as in Redis.
 
 use std::fmt;
 

@@ -46,7 +46,8 @@ fn the_hash_is_the_published_one() {
     }
 }
 
-/// For each size, the mean of 20 or 100 samples must be unbiased, and at most 2 samples may be off by more than 3 standard errors.
+/// For each size, the mean of 20 or 100 samples must be unbiased, and at most 2 samples may be off by more
+/// than 3 standard errors.
 #[test]
 fn estimates_are_as_good_as_promised() {
     const STANDARD_ERROR: f64 = 1.04 / 128.0;

@@ -1,4 +1,5 @@
-//! Reads the CBOR (RFC 8949) in which Redis 8.8 stores a document. Arrays of numbers are tagged byte strings (RFC 8746).
+//! Reads the CBOR (RFC 8949) in which Redis 8.8 stores a document. Arrays of numbers are tagged byte strings
+//! (RFC 8746).
 
 use ciborium_ll::{Decoder, Header, simple};
 use half::{bf16, f16};

@@ -1,6 +1,7 @@
 //! What a write has done, in a form that applies to another version of the document.
 //!
-//! A change names its place by member names only. Concurrent writes move array positions, so a write at or below one sets the whole array.
+//! A change names its place by member names only. Concurrent writes move array positions, so a write at or
+//! below one sets the whole array.
 
 use super::path::Location;
 use super::{Condition, Document, Editor, Kind, Node, Steps, Write, Written};
@@ -87,7 +88,8 @@ impl ChangeLog {
         (self.changes.len() <= CHANGES_MAX && self.name_bytes <= NAME_BYTES_MAX).then_some(self)
     }
 
-    /// `None` if the new values are larger than any document. A command may write the same large arrays many times.
+    /// `None` if the new values are larger than any document. A command may write the same large arrays many
+    /// times.
     pub(super) fn finish(self) -> Option<Vec<PathChange>> {
         let bytes = self
             .changes
@@ -113,8 +115,8 @@ impl Document {
         Some(self.root().at(&self.locate(names)?).to_document())
     }
 
-    /// Applies a change. Returns false, and changes nothing, for a missing parent, a wrong type, an overflow, an exceeded limit, or the
-    /// deletion of the root.
+    /// Applies a change. Returns false, and changes nothing, for a missing parent, a wrong type, an overflow,
+    /// an exceeded limit, or the deletion of the root.
     pub fn apply(&mut self, names: &[&[u8]], change: &Change) -> bool {
         self.changed(names, change).map(|new| *self = new).is_some()
     }

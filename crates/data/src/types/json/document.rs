@@ -77,8 +77,8 @@ impl Document {
         self.root().estimated_memory()
     }
 
-    /// Replaces a range of items of the array or object at `location` by encoded values. In an object it replaces one value, removes
-    /// members, or appends members with new names.
+    /// Replaces a range of items of the array or object at `location` by encoded values. In an object it
+    /// replaces one value, removes members, or appends members with new names.
     pub(super) fn splice(&mut self, location: &[u32], range: Range<usize>, new: &[u8]) {
         match &mut self.0 {
             Stored::Packed(value) => *self = Self::from_encoded(&splice_packed(value, location, range, new)),

@@ -10,7 +10,8 @@
 //! | 0x40 + n | an integer n below 64 | |
 //! | 0x80 + n | a string | n bytes, fewer than 128 |
 //!
-//! The body of an array or object is a sequence of values, its *items*. The items of an object are names and values in turn.
+//! The body of an array or object is a sequence of values, its *items*. The items of an object are names and
+//! values in turn.
 
 use smallvec::SmallVec;
 
@@ -37,7 +38,8 @@ pub(super) fn header(tag: u8, body_bytes: usize) -> [u8; HEADER_BYTES] {
     [tag, a, b, c, d]
 }
 
-/// Removes the first value from `bytes`. `None` at their end, or if the value is truncated or has an unknown tag.
+/// Removes the first value from `bytes`. `None` at their end, or if the value is truncated or has an unknown
+/// tag.
 #[inline]
 pub(super) fn take<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = match *bytes.first()? {

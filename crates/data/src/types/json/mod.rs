@@ -1,7 +1,7 @@
 //! JSON documents.
 //!
-//! A small value is one allocation in a binary encoding. A large array or object is a copy-on-write tree of such allocations, so a change
-//! copies only its path. No result depends on how a value is divided (R11).
+//! A small value is one allocation in a binary encoding. A large array or object is a copy-on-write tree of
+//! such allocations, so a change copies only its path. No result depends on how a value is divided (R11).
 //!
 //! | module | contents |
 //! |---|---|

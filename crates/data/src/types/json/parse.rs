@@ -1,4 +1,5 @@
-//! Parses JSON text into the binary encoding. Scripts can read the errors, so their texts do not come from the library.
+//! Parses JSON text into the binary encoding. Scripts can read the errors, so their texts do not come from
+//! the library.
 
 use std::fmt;
 

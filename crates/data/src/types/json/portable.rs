@@ -1,7 +1,8 @@
 //! What a write has done, as commands that RedisJSON and Valkey JSON execute as Quorate does.
 //!
-//! Servers differ in their grammars of paths, in filters, in indexes out of range, in arithmetic and in merge patches. These commands use
-//! none of that. Each path consists of quoted names and of indexes that exist, and each value is the text that Quorate has stored.
+//! Servers differ in their grammars of paths, in filters, in indexes out of range, in arithmetic and in merge
+//! patches. These commands use none of that. Each path consists of quoted names and of indexes that exist,
+//! and each value is the text that Quorate has stored.
 
 use super::{DEPTH_MAX, Document, Node, Write, Written};
 
@@ -61,7 +62,8 @@ impl PortableWrite {
 }
 
 impl Action {
-    /// Describes a write that has changed a value with `old_len` elements. `None` if only the new value describes it.
+    /// Describes a write that has changed a value with `old_len` elements. `None` if only the new value
+    /// describes it.
     fn of(write: &Write, written: &Written, old_len: usize) -> Option<Self> {
         let absolute = |index: i64| (if index < 0 { index + old_len as i64 } else { index }).max(0) as usize;
         Some(match (write, written) {
@@ -89,13 +91,15 @@ impl Action {
     }
 }
 
-/// Whether RedisJSON takes a name in quotes as it is. It skips leading spaces, and its releases differ in their escapes.
+/// Whether RedisJSON takes a name in quotes as it is. It skips leading spaces, and its releases differ in
+/// their escapes.
 pub fn is_literal_name(name: &[u8]) -> bool {
     let is_literal = |byte: &u8| !byte.is_ascii_control() && !b"\"\\".contains(byte);
     name.first().is_some_and(|first| *first != b' ') && name.iter().all(is_literal)
 }
 
-/// Whether Valkey JSON does so too. It turns a path into a JSON Pointer (RFC 6901), where `/` and `~` need escapes.
+/// Whether Valkey JSON does so too. It turns a path into a JSON Pointer (RFC 6901), where `/` and `~` need
+/// escapes.
 pub fn is_portable_name(name: &[u8]) -> bool {
     is_literal_name(name) && !name.iter().any(|byte| b"/~".contains(byte))
 }
@@ -139,7 +143,8 @@ impl PortableLog {
         Self { writes: Vec::new(), bytes: 0, old_bytes: old.map_or(0, Document::byte_len) }
     }
 
-    /// Adds a write that has changed the value at `location`, and left `root`. `None` if the whole document must be sent.
+    /// Adds a write that has changed the value at `location`, and left `root`. `None` if the whole document
+    /// must be sent.
     pub(super) fn with(
         mut self,
         place: Place,

@@ -1,6 +1,7 @@
 //! [`Sequence`]: the items of a large array or object, in a copy-on-write B+tree.
 //!
-//! Unlike in [`crate::tree`], a leaf packs many small items into one allocation, and a node also counts its bytes, by which snapshots seek.
+//! Unlike in [`crate::tree`], a leaf packs many small items into one allocation, and a node also counts its
+//! bytes, by which snapshots seek.
 
 use std::ops::Range;
 use std::slice;
@@ -126,7 +127,8 @@ impl Child {
     }
 }
 
-/// The child that has a position, and the position within it. The end is at the start of a child that does not exist.
+/// The child that has a position, and the position within it. The end is at the start of a child that does
+/// not exist.
 fn locate(children: &[Child], mut position: usize) -> (usize, usize) {
     for (at, child) in children.iter().enumerate() {
         match position.checked_sub(child.items as usize) {

@@ -23,8 +23,8 @@ pub(super) enum Chunk {
 
 /// Consecutive elements, each with its length on both sides, for iteration in both directions.
 ///
-/// A length below 128 takes 1 byte. Other lengths take 2 bytes, of which the outer one has its top bit set and holds the high bits. Both
-/// copies are read from the outside inwards.
+/// A length below 128 takes 1 byte. Other lengths take 2 bytes, of which the outer one has its top bit set
+/// and holds the high bits. Both copies are read from the outside inwards.
 #[derive(Clone)]
 pub(super) struct Packed {
     /// The elements occupy `bytes[head..]`. The space before `head` is reserved for pushes at the front.
@@ -66,7 +66,8 @@ impl Chunk {
         if let Self::Packed(packed) = self
             && (packed.head > 0 || packed.bytes.capacity() > packed.bytes.len())
         {
-            // Copy instead of shrinking: an allocator may keep a shrunk allocation in place while half of it is in use.
+            // Copy instead of shrinking: an allocator may keep a shrunk allocation in place while half of it
+            // is in use.
             *packed =
                 Arc::new(Packed { bytes: packed.bytes[packed.head..].to_vec(), head: 0, len: packed.len });
         }
@@ -188,8 +189,8 @@ impl Packed {
     fn push_back(&mut self, element: &[u8]) {
         let needed = packed_bytes(element);
         let used = self.bytes.len() - self.head;
-        // A list used as a queue drifts through its buffer. Compact instead of growing once the free prefix is larger than the data, so
-        // that the move is amortized.
+        // A list used as a queue drifts through its buffer. Compact instead of growing once the free prefix
+        // is larger than the data, so that the move is amortized.
         if self.bytes.len() + needed > self.bytes.capacity() && self.head > used {
             self.compact();
         }
@@ -266,7 +267,8 @@ fn encode_length(len: usize) -> ([u8; 2], usize) {
     if len < 0x80 { ([len as u8, 0], 1) } else { ([0x80 | (len >> 8) as u8, len as u8], 2) }
 }
 
-/// Decodes a length, and returns it with its encoded size. Even an empty element has a second byte to read: the other copy of its length.
+/// Decodes a length, and returns it with its encoded size. Even an empty element has a second byte to read:
+/// the other copy of its length.
 fn decode_length(outer: u8, inner: u8) -> (usize, usize) {
     if outer < 0x80 {
         (usize::from(outer), 1)

@@ -100,7 +100,8 @@ impl Long {
         self.len -= indices.len();
     }
 
-    /// Removes elements from the chunk that starts at list index `begin`. The caller removes the segment if it becomes empty.
+    /// Removes elements from the chunk that starts at list index `begin`. The caller removes the segment if
+    /// it becomes empty.
     fn remove_from_chunk(&mut self, place: Location, begin: usize, indices: &[usize]) {
         let segment = Arc::make_mut(&mut self.segments[place.segment]);
         let mut gone = indices.iter().map(|index| index - begin).peekable();
@@ -200,7 +201,8 @@ impl Segment {
     }
 }
 
-/// Packs elements into one chunk if they fit. Otherwise splits them about evenly, to leave space for insertions anywhere.
+/// Packs elements into one chunk if they fit. Otherwise splits them about evenly, to leave space for
+/// insertions anywhere.
 fn pack(elements: &[&[u8]]) -> Vec<Chunk> {
     let mut chunks = fill(elements);
     if chunks.len() > 1 {

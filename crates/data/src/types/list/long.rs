@@ -1,8 +1,8 @@
 //! A long list: a deque of segments. A segment is a deque of chunks, and a chunk packs up to 128 elements.
 //!
-//! With three fixed levels, operations at both ends take constant time, and a lookup by index scans only counts. A clone for a snapshot
-//! increments one reference count per segment, which holds up to 65536 elements. A later change copies the pointers of one segment and one
-//! chunk.
+//! With three fixed levels, operations at both ends take constant time, and a lookup by index scans only
+//! counts. A clone for a snapshot increments one reference count per segment, which holds up to 65536
+//! elements. A later change copies the pointers of one segment and one chunk.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -90,7 +90,8 @@ impl Long {
     pub(super) fn memory_bytes(&self) -> usize {
         /// The two length bytes of a typical element.
         const ELEMENT_OVERHEAD_BYTES: usize = 2;
-        /// The reference counts of the `Arc`, the fields, the pointer, and allocator overhead for two allocations.
+        /// The reference counts of the `Arc`, the fields, the pointer, and allocator overhead for two
+        /// allocations.
         const CHUNK_OVERHEAD_BYTES: usize = 16 + size_of::<chunk::Packed>() + size_of::<Chunk>() + 16;
         const SEGMENT_OVERHEAD_BYTES: usize = 16 + size_of::<Segment>() + 8 + 16;
         let chunks: usize = self.segments.iter().map(|segment| segment.chunks.len()).sum();

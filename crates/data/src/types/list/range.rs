@@ -139,7 +139,8 @@ impl Cursor {
     }
 }
 
-/// Finds the part that contains the element at `index`, and the index within that part. Scans from the nearer end.
+/// Finds the part that contains the element at `index`, and the index within that part. Scans from the nearer
+/// end.
 ///
 /// `len` is the total length of the `parts` parts. The index `len` maps to the end of the last part.
 pub(super) fn locate(

@@ -21,7 +21,8 @@ pub enum CallResult {
     },
     /// The command cannot run now, for lack of memory or replicas.
     RetryLater,
-    /// The command needs a cross-shard transaction. The job is due again after 1 s unless that has run by then.
+    /// The command needs a cross-shard transaction. The job is due again after 1 s unless that has run by
+    /// then.
     CrossShard,
 }
 
@@ -40,7 +41,8 @@ impl Queue {
         }
     }
 
-    /// Records the result of a job that is marked as running. Nothing happens if its command has cancelled the job or replaced the queue.
+    /// Records the result of a job that is marked as running. Nothing happens if its command has cancelled
+    /// the job or replaced the queue.
     pub fn finish_call(&mut self, number: u64, now_ms: u64, called: CallResult) {
         if self.job(number).is_some_and(|job| job.state == State::Running) {
             self.update_job(number, |job| job.state = State::Waiting);

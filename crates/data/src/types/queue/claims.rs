@@ -22,11 +22,13 @@ pub struct Claim {
     pub job: Job,
     /// Its limit on attempts.
     pub max_tries: u64,
-    /// The worker must start the claim before it runs the job: this is the last attempt, or the job may have crashed another worker.
+    /// The worker must start the claim before it runs the job: this is the last attempt, or the job may have
+    /// crashed another worker.
     pub must_start: bool,
 }
 
-/// A request claims no further job beyond this size. A reply that is too large to be delivered would be repeated without end.
+/// A request claims no further job beyond this size. A reply that is too large to be delivered would be
+/// repeated without end.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// The most batches of due jobs that one job with a priority makes ready.
 const PRIORITY_BATCHES_MAX: usize = 100;
@@ -50,7 +52,8 @@ impl Queue {
         }
     }
 
-    /// Called after a job with a priority was added. It can overtake others only when all jobs that were due before it are ready.
+    /// Called after a job with a priority was added. It can overtake others only when all jobs that were due
+    /// before it are ready.
     pub fn order_due_jobs(&mut self, now: QueueTime) {
         for _ in 0..PRIORITY_BATCHES_MAX {
             if !self.make_ready(now) {
@@ -80,7 +83,8 @@ impl Queue {
         }
     }
 
-    /// How many workers could get a job now, in one group or in all. This includes expired claims that will become dead-letter jobs.
+    /// How many workers could get a job now, in one group or in all. This includes expired claims that will
+    /// become dead-letter jobs.
     #[must_use]
     pub fn available(&self, group: Option<&[u8]>, now: QueueTime) -> usize {
         if self.settings.is_paused {
@@ -117,8 +121,9 @@ impl Queue {
         !new.is_empty()
     }
 
-    /// Catches up with the clock: ends expired name reservations, results and rate windows, makes due jobs ready, and fails the jobs that
-    /// have missed their WITHIN, whose dependency has failed, or whose last attempt has timed out.
+    /// Catches up with the clock: ends expired name reservations, results and rate windows, makes due jobs
+    /// ready, and fails the jobs that have missed their WITHIN, whose dependency has failed, or whose last
+    /// attempt has timed out.
     pub fn advance_to(&mut self, now: QueueTime) {
         self.expire_results(now);
         self.drop_outdated_counts(now);
@@ -149,10 +154,11 @@ impl Queue {
         self.checked_until_ms = self.checked_until_ms.max(now.overdue_ms());
     }
 
-    /// Claims up to `count` jobs, from one group or from all, with a visibility timeout of `ms`. `token` issues a fencing token.
-    /// With a `request`, the claims are unstarted.
+    /// Claims up to `count` jobs, from one group or from all, with a visibility timeout of `ms`. `token`
+    /// issues a fencing token. With a `request`, the claims are unstarted.
     ///
-    /// A batch contains at most one redelivered job, because such a job may crash its worker and take the rest of the batch with it.
+    /// A batch contains at most one redelivered job, because such a job may crash its worker and take the
+    /// rest of the batch with it.
     pub fn claim(
         &mut self,
         group: Option<&[u8]>,
@@ -190,7 +196,8 @@ impl Queue {
             let state = State::Claimed { token: token(), until_ms: now.ms + ms };
             self.update_job(number, |job| {
                 if job.is_unstarted() {
-                    // The attempt stays the same, so the replay of lost writes recognizes the new claim by this time.
+                    // The attempt stays the same, so the replay of lost writes recognizes the new claim by
+                    // this time.
                     job.due_ms = now.ms;
                 } else {
                     job.tries = job.tries.saturating_add(u32::from(!is_injected(Bug::OnlyFailuresCount)));
@@ -225,14 +232,15 @@ impl Queue {
         self.claimed_job(token).map(|number| self.complete(number, now_ms, None)).is_some()
     }
 
-    /// Extends the visibility timeout of a claim to at least `until_ms`. Returns false if the fencing token is stale.
+    /// Extends the visibility timeout of a claim to at least `until_ms`. Returns false if the fencing token
+    /// is stale.
     pub fn extend(&mut self, token: u64, until_ms: u64) -> bool {
         let longer = |job: &mut Job| job.extend_claim(until_ms);
         self.claimed_job(token).map(|number| self.update_job(number, longer)).is_some()
     }
 
-    /// Releases a claim. Unless the job fails for good, it is due again after `delay_ms`, or by default after the backoff. Returns false if
-    /// the fencing token is stale.
+    /// Releases a claim. Unless the job fails for good, it is due again after `delay_ms`, or by default after
+    /// the backoff. Returns false if the fencing token is stale.
     pub fn release_claim(
         &mut self,
         token: u64,

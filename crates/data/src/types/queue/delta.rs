@@ -1,4 +1,5 @@
-//! The change of a queue as bytes, which another region applies to its copy: the header, then the jobs, reservations and lost jobs that differ.
+//! The change of a queue as bytes, which another region applies to its copy: the header, then the jobs,
+//! reservations and lost jobs that differ.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,8 @@ const JOB: u64 = 0;
 const JOB_REMOVED: u64 = 1;
 const RESERVATION: u64 = 2;
 const RESERVATION_REMOVED: u64 = 3;
-/// All lost jobs, with a number that is no token. The header lacks them, because they are large and most changes leave them alone.
+/// All lost jobs, with a number that is no token. The header lacks them, because they are large and most
+/// changes leave them alone.
 const LOST_JOBS: u64 = 4;
 
 /// The kind, the number of a job or the token of a reservation, and its encoding.
@@ -23,8 +25,8 @@ fn take_entry<'a>(delta: &mut &'a [u8]) -> Result<Entry<'a>, DecodeError> {
 }
 
 impl Queue {
-    /// What [`Self::apply_delta`] needs to turn `old` into this queue. The cost follows the size of the change if one is a clone of the
-    /// other.
+    /// What [`Self::apply_delta`] needs to turn `old` into this queue. The cost follows the size of the
+    /// change if one is a clone of the other.
     #[must_use]
     pub fn delta_from(&self, old: &Self) -> Vec<u8> {
         let mut out = Vec::new();

@@ -1,10 +1,10 @@
 //! Jobs that wait for other jobs of their queue.
 //!
-//! A job can depend only on jobs that were added before it, so there are no cycles. While it waits, it does not hold its name: another job
-//! with that name could be one of its dependencies.
+//! A job can depend only on jobs that were added before it, so there are no cycles. While it waits, it does
+//! not hold its name: another job with that name could be one of its dependencies.
 //!
-//! When a dependency fails, its dependents get a deadline in the past. [`Queue::advance_to`] then fails them in batches, so a long chain of
-//! jobs needs neither recursion nor a long command.
+//! When a dependency fails, its dependents get a deadline in the past. [`Queue::advance_to`] then fails them
+//! in batches, so a long chain of jobs needs neither recursion nor a long command.
 
 use std::sync::Arc;
 
@@ -26,7 +26,8 @@ const IS_GONE: &[u8] = b"a dependency is no longer in the queue: ";
 pub(super) const SHOWN_BYTES_MAX: usize = 200;
 
 impl Queue {
-    /// Whether all dependencies of a dead-letter job have completed or are on their way, given the sorted jobs that are retried with it.
+    /// Whether all dependencies of a dead-letter job have completed or are on their way, given the sorted
+    /// jobs that are retried with it.
     #[must_use]
     pub fn can_follow_dependencies(&self, job: &Job, retried: &[u64]) -> bool {
         let completes =
@@ -35,8 +36,9 @@ impl Queue {
             || is_injected(Bug::RetryIgnoresDependency)
     }
 
-    /// Whether a job that has left the queue may have been lost: cancelled, dropped as a dead-letter job, or dropped with its result.
-    /// Otherwise it has completed without a result. After many losses, the queue also suspects its oldest completed jobs.
+    /// Whether a job that has left the queue may have been lost: cancelled, dropped as a dead-letter job, or
+    /// dropped with its result. Otherwise it has completed without a result. After many losses, the queue
+    /// also suspects its oldest completed jobs.
     #[must_use]
     pub fn may_have_lost(&self, number: u64) -> bool {
         self.lost.all.contains(number) && !is_injected(Bug::LostDependencyIsIgnored)
@@ -96,7 +98,8 @@ impl Queue {
         self.release_waiting(number, now_ms);
     }
 
-    /// Removes a dependency from dead-letter jobs, which could not tell later whether it has completed or was cancelled.
+    /// Removes a dependency from dead-letter jobs, which could not tell later whether it has completed or was
+    /// cancelled.
     pub(super) fn release_dead(&mut self, number: u64, is_released: impl Fn(u64) -> bool) {
         let is_meant =
             |reader: &u64| self.job(*reader).is_some_and(Job::is_dead_letter) && is_released(*reader);
@@ -132,7 +135,8 @@ impl Queue {
         });
     }
 
-    /// Records that a job has failed or is about to be removed. The jobs that wait for it fail at the next timer.
+    /// Records that a job has failed or is about to be removed. The jobs that wait for it fail at the next
+    /// timer.
     pub(super) fn fail_dependents(&mut self, number: u64) {
         self.fail_because_of(number, self.dependents_of(number));
     }
@@ -177,7 +181,8 @@ impl Queue {
         }
     }
 
-    /// The dependencies that a retried job waits for: those that can still complete, if necessary after a retry of their own.
+    /// The dependencies that a retried job waits for: those that can still complete, if necessary after a
+    /// retry of their own.
     pub(super) fn open_dependencies(&self, job: &Job) -> Box<[u64]> {
         job.after.iter().copied().filter(|number| self.job(*number).is_some_and(Job::may_run)).collect()
     }

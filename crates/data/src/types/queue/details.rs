@@ -25,8 +25,8 @@ pub struct Details {
     pub backoff_ms: Option<u64>,
     /// The stack trace of the last failure.
     pub trace: Vec<u8>,
-    /// The distinct numbers of all its dependencies, including the completed ones: in the order of `AFTER`, or sorted below cluster
-    /// version 9.
+    /// The distinct numbers of all its dependencies, including the completed ones: in the order of `AFTER`,
+    /// or sorted below cluster version 9.
     pub inputs: Vec<u64>,
     /// For a recurring job: the number of the dead-letter job of its last failed run, or 0.
     pub failed_run: u64,

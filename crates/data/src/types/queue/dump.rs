@@ -11,8 +11,8 @@
 //!
 //! Three things have a meaning only in one cluster, and a payload holds none of them:
 //!
-//! - The fencing token of a claim or a reservation is replaced by one that no client can name. Both last until their visibility timeout
-//!   ends.
+//! - The fencing token of a claim or a reservation is replaced by one that no client can name. Both last
+//!   until their visibility timeout ends.
 //! - A `CALL` job that is running, or paused for a missing permission, becomes a waiting job.
 //! - The user number of a `CALL` job is replaced by an index into the list of owners.
 //!
@@ -36,8 +36,8 @@ use crate::level::Behaviour;
 use crate::rdb::PayloadError;
 use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
 
-/// The first token that no client can name, because commands parse tokens as signed 64-bit integers. Reservations count up from here, and
-/// jobs count down from `u64::MAX`.
+/// The first token that no client can name, because commands parse tokens as signed 64-bit integers.
+/// Reservations count up from here, and jobs count down from `u64::MAX`.
 const FIRST_REVOKED_TOKEN: u64 = 1 << 63;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -261,7 +261,8 @@ impl<'a> PortableQueue<'a> {
         sagas.max(dead).max(ended - sagas - dead) as u64 <= self.settings.keep
     }
 
-    /// Whether each blocked job waits for an unblocked job or a reservation with the same name. Otherwise it would never run.
+    /// Whether each blocked job waits for an unblocked job or a reservation with the same name. Otherwise it
+    /// would never run.
     fn has_no_orphans(&self) -> bool {
         let mut has_first: BTreeMap<&[u8], bool> =
             self.reserved.iter().map(|(name, _)| (*name, true)).collect();

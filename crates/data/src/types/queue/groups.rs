@@ -1,4 +1,5 @@
-//! The jobs of a queue by group. This index finds the next job to claim when some groups are at their concurrency or rate limit.
+//! The jobs of a queue by group. This index finds the next job to claim when some groups are at their
+//! concurrency or rate limit.
 
 use quorate_memory::footprint;
 

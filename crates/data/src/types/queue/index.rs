@@ -40,8 +40,9 @@ impl Queue {
         self.candidates_from(&self.compensating, number)
     }
 
-    /// At least the jobs of an index, from a number on and in order. An index is not ordered by number, so it is sorted only after a scan
-    /// of the same cost. A caller that finds enough jobs in the scan never pays for that.
+    /// At least the jobs of an index, from a number on and in order. An index is not ordered by number, so it
+    /// is sorted only after a scan of the same cost. A caller that finds enough jobs in the scan never pays
+    /// for that.
     fn candidates_from<'a>(&'a self, index: &'a JobIndex, number: u64) -> impl Iterator<Item = &'a Job> {
         let start = self.jobs.position(|job| job.number < number);
         let end = self.jobs.len().min(start + index.len());
@@ -165,7 +166,8 @@ impl Queue {
         self.remove_completed(number);
     }
 
-    /// Removes a job that leaves nothing that a later dependent could miss, and unblocks the next job with the same name.
+    /// Removes a job that leaves nothing that a later dependent could miss, and unblocks the next job with
+    /// the same name.
     pub(super) fn remove_completed(&mut self, number: u64) {
         self.fail_dependents(number);
         let at = self.jobs.position(|job| job.number < number);

@@ -15,7 +15,8 @@ pub struct Task {
     pub text: Box<[u8]>,
     /// The group, such as a tenant or a kind of worker. May be empty.
     pub group: Box<[u8]>,
-    /// For a job with CALL: the number of the user with whose ACL permissions the server executes the command.
+    /// For a job with CALL: the number of the user with whose ACL permissions the server executes the
+    /// command.
     pub caller: Option<u64>,
 }
 
@@ -32,7 +33,8 @@ pub struct Job {
     pub schedule: Box<[u8]>,
     /// The number of attempts so far, including that of the current claim.
     pub tries: u32,
-    /// The priority, as a head start in milliseconds: the job is ordered as if it had been due this much earlier.
+    /// The priority, as a head start in milliseconds: the job is ordered as if it had been due this much
+    /// earlier.
     pub head_start_ms: u64,
     /// The time at which the job is or was due.
     pub due_ms: u64,
@@ -187,7 +189,8 @@ impl Job {
         self.request.is_some() && !is_injected(Bug::UnstartedClaimCounts)
     }
 
-    /// The ID that clients see: the name, or the number of an unnamed job. For a saga, `/` and the [step](Self::step) follow.
+    /// The ID that clients see: the name, or the number of an unnamed job. For a saga, `/` and the
+    /// [step](Self::step) follow.
     #[must_use]
     pub fn id(&self) -> Vec<u8> {
         let mut id =
@@ -241,7 +244,8 @@ impl Job {
         matches!(self.state, State::Paused { .. })
     }
 
-    /// The number of the user whose permissions apply to its commands. `None`: neither it nor any of its steps has CALL.
+    /// The number of the user whose permissions apply to its commands. `None`: neither it nor any of its
+    /// steps has CALL.
     #[must_use]
     pub fn owner(&self) -> Option<u64> {
         let mut steps = self.saga.iter().flat_map(|saga| &saga.steps);

@@ -22,8 +22,8 @@ impl Queue {
         self.len() as u64 >= self.settings.max_len && self.duplicate_of(job).is_none()
     }
 
-    /// Adds a job and returns it. If it has a duplicate, updates and returns the duplicate when `replace` is set, and returns `None`
-    /// otherwise.
+    /// Adds a job and returns it. If it has a duplicate, updates and returns the duplicate when `replace` is
+    /// set, and returns `None` otherwise.
     pub fn push(&mut self, mut job: Job, replace: bool) -> Option<&Job> {
         job.expires_at_ms = job.deadline_from(job.due_ms);
         let has_started = |old: &Job| matches!(old.state, State::Claimed { .. } | State::Running);
@@ -32,7 +32,8 @@ impl Queue {
                 return None;
             }
             if self.reserves_names && has_started && job.schedule.is_empty() {
-                // The run in progress is the last one of its schedule. Its end must not count for the replacement.
+                // The run in progress is the last one of its schedule. Its end must not count for the
+                // replacement.
                 self.update_job(same, |old| old.schedule = Box::default());
                 return self.append(job);
             }
@@ -71,7 +72,8 @@ impl Queue {
         self.job(self.last_number)
     }
 
-    /// Schedules a retry after `delay_ms`, or by default after the exponential backoff. The next scheduled run replaces a later retry.
+    /// Schedules a retry after `delay_ms`, or by default after the exponential backoff. The next scheduled
+    /// run replaces a later retry.
     pub(super) fn retry_later(&mut self, number: u64, now_ms: u64, delay_ms: Option<u64>, reason: &[u8]) {
         if is_injected(Bug::CompensationAbandoned) && self.job(number).is_some_and(|job| self.is_stuck(job)) {
             return self.end(number, JobOutcome::DeadLetter, now_ms, None);
@@ -91,7 +93,8 @@ impl Queue {
         }
     }
 
-    /// Handles the success of the current task: reschedules a plain job, keeps it for its result or removes it, and advances a saga.
+    /// Handles the success of the current task: reschedules a plain job, keeps it for its result or removes
+    /// it, and advances a saga.
     pub(super) fn complete(&mut self, number: u64, now_ms: u64, result: Option<&[u8]>) {
         if self.job(number).is_some_and(|job| !job.details().trace.is_empty() && !job.is_compensating()) {
             self.update_job(number, |job| job.change_details(|details| details.trace = Vec::new()));
@@ -122,8 +125,8 @@ impl Queue {
         }
     }
 
-    /// Handles a permanent failure. A plain job becomes a dead-letter job, or waits for its next scheduled run. A saga compensates every
-    /// step that has started.
+    /// Handles a permanent failure. A plain job becomes a dead-letter job, or waits for its next scheduled
+    /// run. A saga compensates every step that has started.
     pub(super) fn fail(&mut self, number: u64, now_ms: u64, reason: &[u8]) {
         let Some(job) = self.job(number) else { return };
         let Some(saga) = &job.saga else {
@@ -144,7 +147,8 @@ impl Queue {
             job.task.caller.is_none() && job.tries > 0 && !is_injected(Bug::ClaimedStepNotCompensated);
         // A step that cancels its own saga is rolled back with the cancellation if it fails.
         let has_started = has_started || job.state == State::Running;
-        // The worker may be running until its visibility timeout ends, so the compensation waits for that (R75).
+        // The worker may be running until its visibility timeout ends, so the compensation waits for that
+        // (R75).
         let free_ms = match job.state {
             State::Claimed { until_ms, .. } if !is_injected(Bug::CompensationOvertakesStep) => until_ms,
             _ => 0,
@@ -161,8 +165,9 @@ impl Queue {
         }
     }
 
-    /// Adds a dead-letter job for a failed run of a recurring job. It has no name, because it would wait for the schedule after a retry.
-    /// It replaces that of an earlier run, so that a failing schedule does not push other dead-letter jobs beyond `KEEP`.
+    /// Adds a dead-letter job for a failed run of a recurring job. It has no name, because it would wait for
+    /// the schedule after a retry. It replaces that of an earlier run, so that a failing schedule does not
+    /// push other dead-letter jobs beyond `KEEP`.
     fn keep_failed_run(&mut self, mut run: Job, now_ms: u64, reason: &[u8]) {
         if self.job(run.details().failed_run).is_some_and(Job::is_dead_letter) {
             self.remove(run.details().failed_run);
@@ -263,8 +268,9 @@ impl Queue {
         is_claimed || self.cancel(number, now_ms)
     }
 
-    /// Cancels a job: removes a plain job, ends the schedule of a claimed recurring job, or starts the compensation of a saga. Returns false
-    /// if the job does not exist, is any other claimed plain job, or is a saga that is already compensating or finished.
+    /// Cancels a job: removes a plain job, ends the schedule of a claimed recurring job, or starts the
+    /// compensation of a saga. Returns false if the job does not exist, is any other claimed plain job, or is
+    /// a saga that is already compensating or finished.
     pub fn cancel(&mut self, number: u64, now_ms: u64) -> bool {
         let Some(job) = self.job(number) else { return false };
         let (is_saga, is_claimed) = (job.saga.is_some(), matches!(job.state, State::Claimed { .. }));

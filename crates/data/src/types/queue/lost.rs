@@ -1,13 +1,16 @@
-//! The numbers of lost jobs: those that were cancelled, dropped as dead-letter jobs, or dropped with their results.
+//! The numbers of lost jobs: those that were cancelled, dropped as dead-letter jobs, or dropped with their
+//! results.
 //!
-//! A job that has completed without a result leaves no record. This set lets a later dependent distinguish it from a lost one.
+//! A job that has completed without a result leaves no record. This set lets a later dependent distinguish it
+//! from a lost one.
 
 use quorate_memory::footprint;
 
 use super::JobIndex;
 use crate::varint::{DecodeError, put_varint, take_varint};
 
-/// Beyond this many ranges, the two oldest become one. The completed jobs between them then count as lost, which is the safe error.
+/// Beyond this many ranges, the two oldest become one. The completed jobs between them then count as lost,
+/// which is the safe error.
 const RANGES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -58,7 +61,8 @@ impl LostJobs {
 /// A set of job numbers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Numbers {
-    /// The first and the last number of each range, in ascending order. At least one number lies between two ranges.
+    /// The first and the last number of each range, in ascending order. At least one number lies between two
+    /// ranges.
     ranges: JobIndex,
 }
 

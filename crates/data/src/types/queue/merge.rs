@@ -10,9 +10,9 @@ use super::{Job, JobOutcome, Queue, State};
 const RENAMED_PREFIX: &[u8] = b"replayed:";
 
 impl Queue {
-    /// Applies the changes of jobs between two restored queues. A job that has changed here too stays as it is, and added jobs are numbered
-    /// after those of this queue. It ignores the jobs in `except`. The removal of a job in `cancelled` fails its dependents.
-    /// Returns `None` if the result has too many jobs.
+    /// Applies the changes of jobs between two restored queues. A job that has changed here too stays as it
+    /// is, and added jobs are numbered after those of this queue. It ignores the jobs in `except`. The
+    /// removal of a job in `cancelled` fails its dependents. Returns `None` if the result has too many jobs.
     #[must_use]
     pub fn merged(
         mut self,
@@ -42,8 +42,8 @@ impl Queue {
                 Some(old) => self.take_if_unchanged(old, new),
                 None => number > base.last_number && new.is_some_and(|job| !self.has_equivalent(job)),
             };
-            // The dependents of an added job that is left out must not take it for a completed one. After a shift, its new
-            // number was never its ID.
+            // The dependents of an added job that is left out must not take it for a completed one. After a
+            // shift, its new number was never its ID.
             if !applies && number > base.last_number && self.notes_lost_jobs {
                 self.lost.insert(renumber(number), shift > 0 || new.is_some_and(|job| !job.name.is_empty()));
             }
@@ -68,7 +68,8 @@ impl Queue {
                 None if let Some(job) = base.job(number).filter(|_| cancelled.contains(&number)) => {
                     self.fail_dependents_of_removed(job)
                 }
-                // It may have been dropped as a dead-letter job. Then its dependents in `changed` still name it.
+                // It may have been dropped as a dead-letter job. Then its dependents in `changed` still name
+                // it.
                 None => {
                     self.release_dead(number, |reader| {
                         reader <= base.last_number
@@ -96,7 +97,8 @@ impl Queue {
         (self.len() as u64 <= JOBS_MAX && self.last_number <= NUMBER_MAX).then_some(self)
     }
 
-    /// An added job under another name, if its ID would also stand for an unrelated job once it has this number.
+    /// An added job under another name, if its ID would also stand for an unrelated job once it has this
+    /// number.
     fn renamed(&self, job: &Job, number: u64, base: &Self, changed: &Self) -> Option<Job> {
         let id = if job.name.is_empty() {
             let new_id = number.to_string().into_bytes();
@@ -108,7 +110,8 @@ impl Queue {
         Some(Job { name: [RENAMED_PREFIX, &id].concat().into(), ..job.clone() }).filter(has_valid_size)
     }
 
-    /// Removes the job that `old` describes, unless it has changed. The runs of a recurring job do not prevent its end or its replacement.
+    /// Removes the job that `old` describes, unless it has changed. The runs of a recurring job do not
+    /// prevent its end or its replacement.
     fn take_if_unchanged(&mut self, old: &Job, new: Option<&Job>) -> bool {
         let Some(own) = self.job(old.number).filter(|own| own.state != State::Running).cloned() else {
             return false;
@@ -118,7 +121,8 @@ impl Queue {
             && own.state == State::Waiting
             && has_definition(&own)
             && !new.is_some_and(has_definition);
-        // The replay has repeated the job's transaction under this same condition, so the job must not run again.
+        // The replay has repeated the job's transaction under this same condition, so the job must not run
+        // again.
         let is_same_attempt = old.saga.is_none()
             && old.schedule.is_empty()
             && old.task.caller.is_none()

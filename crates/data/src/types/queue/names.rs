@@ -17,7 +17,8 @@ fn parse_uid(text: &[u8]) -> Option<u64> {
 }
 
 impl Queue {
-    /// The job number that an ID may stand for, at any cluster version. Apart from that job, an ID finds only jobs with it as their name.
+    /// The job number that an ID may stand for, at any cluster version. Apart from that job, an ID finds only
+    /// jobs with it as their name.
     #[must_use]
     pub fn number_in_id(id: &[u8]) -> Option<u64> {
         let as_before_version_8 = || std::str::from_utf8(id).ok()?.parse().ok();
@@ -38,7 +39,8 @@ impl Queue {
         same.filter_map(|(_, number)| self.job(*number))
     }
 
-    /// The unfinished jobs with a name that run one after the other. A job that waits for its dependencies is not yet among them.
+    /// The unfinished jobs with a name that run one after the other. A job that waits for its dependencies is
+    /// not yet among them.
     pub(super) fn in_line(&self, name: &[u8]) -> impl Iterator<Item = &Job> {
         self.of_name(name, false).filter(|job| job.state != State::Dependent)
     }
@@ -50,8 +52,8 @@ impl Queue {
         last.filter(|(other, _)| &**other == name).map(|(_, number)| *number)
     }
 
-    /// Resolves a job ID from a client to job numbers. Tries the unfinished jobs with that name, then the unnamed job with that number,
-    /// then the newest finished job with that name.
+    /// Resolves a job ID from a client to job numbers. Tries the unfinished jobs with that name, then the
+    /// unnamed job with that number, then the newest finished job with that name.
     #[must_use]
     pub fn resolve_id(&self, id: &[u8]) -> Vec<u64> {
         let unfinished: Vec<u64> = self.of_name(id, false).map(|job| job.number).collect();
@@ -65,8 +67,8 @@ impl Queue {
         }
     }
 
-    /// Like [`Self::resolve_id`]. From cluster version 8 on, it also takes a UID, and `007` is only a name. Follow-up jobs
-    /// do not hide an unfinished job.
+    /// Like [`Self::resolve_id`]. From cluster version 8 on, it also takes a UID, and `007` is only a name.
+    /// Follow-up jobs do not hide an unfinished job.
     #[must_use]
     pub fn find(&self, id: &[u8], level: &Behaviour) -> Vec<u64> {
         if let Some(first) =
@@ -95,7 +97,8 @@ impl Queue {
         dead.map_or(found, |job| vec![job.number])
     }
 
-    /// The jobs whose state an ID reports. A name does not fall back to an earlier job when its last job has left the queue.
+    /// The jobs whose state an ID reports. A name does not fall back to an earlier job when its last job has
+    /// left the queue.
     pub fn current(&self, id: &[u8], level: &Behaviour) -> impl Iterator<Item = &Job> {
         let jobs = self.find(id, level).into_iter().filter_map(|number| self.job(number));
         jobs.filter(move |job| {
@@ -123,8 +126,9 @@ impl Queue {
         [false, true].iter().any(|over| self.of_name(name, *over).next().is_some())
     }
 
-    /// Whether a name is a UID, or the generated ID of a job that the new job cannot be a follow-up of. A follow-up comes from a worker
-    /// that has had the job, at the latest in the transaction that completes it, or from another follow-up.
+    /// Whether a name is a UID, or the generated ID of a job that the new job cannot be a follow-up of. A
+    /// follow-up comes from a worker that has had the job, at the latest in the transaction that completes
+    /// it, or from another follow-up.
     #[must_use]
     pub fn is_id_of_unrelated_job(queue: Option<&Self>, name: &[u8], now_ms: u64) -> bool {
         let may_continue = |job: &Job| match job.state {
@@ -173,8 +177,9 @@ impl Queue {
         !name.is_empty() && (self.reserved.has_name(name) || self.in_line(name).next().is_some())
     }
 
-    /// Finds a job that makes a new job with this name redundant: one that has never been claimed, or a recurring one. A job that was
-    /// claimed does not count, because its worker may have read its input before the change that the new job is about.
+    /// Finds a job that makes a new job with this name redundant: one that has never been claimed, or a
+    /// recurring one. A job that was claimed does not count, because its worker may have read its input
+    /// before the change that the new job is about.
     fn find_duplicate(&self, name: &[u8], has_schedule: bool) -> Option<u64> {
         let is_new = |job: &Job| {
             job.tries == 0 && job.state != State::Running || is_injected(Bug::DedupAgainstRunningJob)
@@ -196,8 +201,8 @@ impl Queue {
         [false, true].iter().any(|over| self.of_name(name, *over).any(|job| job.saga.is_some()))
     }
 
-    /// Whether a job name equals a step ID of an unfinished saga or, for a saga, whether one of its step IDs equals the name of an
-    /// unfinished job. IDs must be distinct because workers deduplicate by them.
+    /// Whether a job name equals a step ID of an unfinished saga or, for a saga, whether one of its step IDs
+    /// equals the name of an unfinished job. IDs must be distinct because workers deduplicate by them.
     #[must_use]
     pub fn clashes_with_step_id(&self, name: &[u8], is_saga: bool) -> bool {
         let is_number = |text: &[u8]| !text.is_empty() && text.iter().all(u8::is_ascii_digit);

@@ -3,7 +3,8 @@
 use super::{Job, Queue, State};
 
 impl Queue {
-    /// Each user that owns jobs here, with the number of those jobs. Finished jobs count as long as they are kept.
+    /// Each user that owns jobs here, with the number of those jobs. Finished jobs count as long as they are
+    /// kept.
     pub fn owners(&self) -> impl Iterator<Item = (u64, usize)> {
         let mut at = 0;
         std::iter::from_fn(move || {

@@ -1,6 +1,7 @@
 //! Rate limits: the number of claims per time window, for a queue and for each of its groups.
 //!
-//! Windows start when the Unix time is a multiple of the period. All groups therefore share one window, and their counts end together.
+//! Windows start when the Unix time is a multiple of the period. All groups therefore share one window, and
+//! their counts end together.
 
 use quorate_inject::{Bug, is_injected};
 use quorate_memory::footprint;
@@ -180,7 +181,8 @@ impl Queue {
         }
     }
 
-    /// Replaces the counts with those that [`Self::put_windows`] has written, or with none if `bytes` is empty. The queue may have jobs.
+    /// Replaces the counts with those that [`Self::put_windows`] has written, or with none if `bytes` is
+    /// empty. The queue may have jobs.
     pub(super) fn take_windows(&mut self, mut bytes: &[u8]) -> Result<(), DecodeError> {
         let (mut window, mut groups) = (QueueWindow::default(), GroupWindow::default());
         if !bytes.is_empty() {

@@ -1,6 +1,7 @@
 //! Claims in two steps. A worker first claims jobs under a request ID, and then starts each of them.
 //!
-//! Until the start, the worker can repeat the request to get a lost reply, and an expired claim uses no attempt (R70).
+//! Until the start, the worker can repeat the request to get a lost reply, and an expired claim uses no
+//! attempt (R70).
 
 use std::num::NonZeroU64;
 
@@ -47,7 +48,8 @@ impl Queue {
         tokens.into_iter().filter_map(repeat).collect()
     }
 
-    /// Makes a claim count as an attempt, and extends it to at least `until_ms`. Returns false if the fencing token is stale.
+    /// Makes a claim count as an attempt, and extends it to at least `until_ms`. Returns false if the fencing
+    /// token is stale.
     pub fn start(&mut self, token: u64, until_ms: u64) -> bool {
         let Some(number) = self.claimed_job(token) else { return false };
         self.update_job(number, |job| {

@@ -1,7 +1,7 @@
 //! Reserved names: those of jobs that failed permanently or were removed while a worker had claimed them.
 //!
-//! The fencing token of such a worker is no longer valid, but the worker may still be running. No other job with that name starts until the
-//! worker reports or its visibility timeout expires.
+//! The fencing token of such a worker is no longer valid, but the worker may still be running. No other job
+//! with that name starts until the worker reports or its visibility timeout expires.
 
 use quorate_memory::footprint;
 
@@ -95,7 +95,8 @@ impl Queue {
         }
     }
 
-    /// Whether the claim with this token was revoked while its worker had the job, and the job's name is still reserved for that worker.
+    /// Whether the claim with this token was revoked while its worker had the job, and the job's name is
+    /// still reserved for that worker.
     #[must_use]
     pub fn reserves_for(&self, token: u64) -> bool {
         self.reserved.has_token(token)
@@ -108,7 +109,8 @@ impl Queue {
         }
     }
 
-    /// A copy without reserved names, for a format that has none. A job that waits for such a name is delayed until the reservation expires.
+    /// A copy without reserved names, for a format that has none. A job that waits for such a name is delayed
+    /// until the reservation expires.
     #[must_use]
     pub fn without_reservations(&self) -> Self {
         let mut queue = self.clone();

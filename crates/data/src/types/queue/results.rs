@@ -1,7 +1,7 @@
 //! The results and the progress that workers report.
 //!
-//! A job that completes with a result stays in its queue as a finished job, until it is older than `RETAIN` or is beyond the `KEEP` limit.
-//! It stays longer while a job that depends on it may still run.
+//! A job that completes with a result stays in its queue as a finished job, until it is older than `RETAIN`
+//! or is beyond the `KEEP` limit. It stays longer while a job that depends on it may still run.
 
 use quorate_inject::{Bug, is_injected};
 
@@ -14,7 +14,8 @@ pub const PROGRESS_BYTES_MAX: usize = 4096;
 /// Results expire at multiples of this time, so that an idle queue needs few log entries to remove them.
 const EXPIRY_STEP_MS: u64 = 1000;
 
-/// Whether a dependent could miss this result. The client packages store `null` for a handler that returns nothing.
+/// Whether a dependent could miss this result. The client packages store `null` for a handler that returns
+/// nothing.
 pub(super) fn has_content(result: &[u8]) -> bool {
     !matches!(result, b"" | b"null")
 }

@@ -1,5 +1,5 @@
-//! Schedules of recurring jobs. The next run depends only on the UTC time and the bundled time zones, so it is the same on every replica
-//! and in every later version (R73).
+//! Schedules of recurring jobs. The next run depends only on the UTC time and the bundled time zones, so it
+//! is the same on every replica and in every later version (R73).
 
 use quorate_inject::{Bug, is_injected};
 
@@ -18,7 +18,8 @@ const ALL_HOURS: u64 = (1 << 24) - 1;
 /// The schedule of a recurring job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Schedule {
-    /// At every Unix time that is a multiple of this interval in milliseconds. The interval is at most one year.
+    /// At every Unix time that is a multiple of this interval in milliseconds. The interval is at most one
+    /// year.
     Every(u64),
     /// A cron expression.
     Cron(Cron),
@@ -70,8 +71,8 @@ enum Syntax {
 }
 
 impl Schedule {
-    /// Parses a stored schedule: an interval in milliseconds, or a cron expression, which a time zone may follow. `None` if the text is
-    /// invalid or the schedule never fires.
+    /// Parses a stored schedule: an interval in milliseconds, or a cron expression, which a time zone may
+    /// follow. `None` if the text is invalid or the schedule never fires.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         Self::parse_basic(text).or_else(|| Self::parse_as(text, Syntax::Extended))
@@ -218,8 +219,9 @@ impl Cron {
 
     /// Like [`Self::next`], for the local time of a zone.
     ///
-    /// An expression for every hour follows the clock. Any other one names times of day: a time that occurs twice matches only the first
-    /// time, and a time that is skipped matches at the moment when the clock jumps.
+    /// An expression for every hour follows the clock. Any other one names times of day: a time that occurs
+    /// twice matches only the first time, and a time that is skipped matches at the moment when the clock
+    /// jumps.
     fn next_in(&self, zone: &TimeZone, from: u64) -> Option<u64> {
         let next_local = |local: i64| self.next(local.max(0) as u64).map(|minute| minute as i64);
         let names_hours = self.fields[1] != ALL_HOURS && !is_injected(Bug::CronIgnoresClockChange);
@@ -254,8 +256,8 @@ impl Cron {
     }
 }
 
-/// Converts days since the Unix epoch to a month and a day of the month. The calculation starts years in March, so that the leap day comes
-/// last and every 5 months have 153 days.
+/// Converts days since the Unix epoch to a month and a day of the month. The calculation starts years in
+/// March, so that the leap day comes last and every 5 months have 153 days.
 fn month_and_day(day: u64) -> (u64, u64) {
     const TO_YEAR_0: u64 = 719_468;
     const FOUR_CENTURIES: u64 = 146_097;

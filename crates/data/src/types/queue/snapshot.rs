@@ -1,6 +1,8 @@
-//! Snapshot serialization of a job queue. The fields are a header with the settings, each job in order of number, and each reserved name.
+//! Snapshot serialization of a job queue. The fields are a header with the settings, each job in order of
+//! number, and each reserved name.
 //!
-//! What cluster versions 7 to 9 add to the header and to a job is written only if it is in use, so earlier versions keep their bytes.
+//! What cluster versions 7 to 9 add to the header and to a job is written only if it is in use, so earlier
+//! versions keep their bytes.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -1,8 +1,9 @@
 //! Time zones for cron schedules.
 //!
-//! Every replica must compute the same next run, so the host's time zone files are never read. The binary bundles one release of the IANA
-//! database, and that release is part of cluster version 7: a newer one needs a new cluster version, and this one must stay for replay.
-//! The TZif format (RFC 8536) and POSIX rules are evaluated here for the same reason.
+//! Every replica must compute the same next run, so the host's time zone files are never read. The binary
+//! bundles one release of the IANA database, and that release is part of cluster version 7: a newer one needs
+//! a new cluster version, and this one must stay for replay. The TZif format (RFC 8536) and POSIX rules are
+//! evaluated here for the same reason.
 //!
 //! Times are minutes since the Unix epoch. Offsets are minutes east of UTC.
 
@@ -39,8 +40,9 @@ struct YearlyDate {
 }
 
 impl TimeZone {
-    /// Looks up an IANA name, or parses a POSIX rule with daylight saving time or with a name in angle brackets. A bare rule such as
-    /// `UTC+2` is refused, because POSIX gives its sign the opposite of the usual meaning.
+    /// Looks up an IANA name, or parses a POSIX rule with daylight saving time or with a name in angle
+    /// brackets. A bare rule such as `UTC+2` is refused, because POSIX gives its sign the opposite of the
+    /// usual meaning.
     pub(super) fn parse(text: &str) -> Option<Self> {
         if text.len() > TEXT_BYTES_MAX {
             return None;
@@ -75,7 +77,8 @@ impl TimeZone {
     }
 }
 
-/// Takes a header and its data block. Returns the transition times, their type numbers, and the local time types.
+/// Takes a header and its data block. Returns the transition times, their type numbers, and the local time
+/// types.
 fn take_block<'a>(bytes: &mut &'a [u8], time_bytes: usize) -> Option<[&'a [u8]; 3]> {
     let counts: [[u8; 4]; 6] = bytes.split_off(..44)?[20..].as_chunks().0.try_into().ok()?;
     let [ut_flags, standard_flags, leap_seconds, times, kinds, characters] =
@@ -166,7 +169,8 @@ impl YearlyDate {
     }
 }
 
-/// The first day of a month from 1 to 13, in days since the Unix epoch. Years start in March here, so that the leap day comes last.
+/// The first day of a month from 1 to 13, in days since the Unix epoch. Years start in March here, so that
+/// the leap day comes last.
 fn first_day(year: i64, month: i64) -> i64 {
     const TO_YEAR_0: i64 = 719_468;
     let (year, month) = if month < 3 { (year - 1, month + 9) } else { (year, month - 3) };

@@ -1,12 +1,13 @@
 //! Intersection, union and difference of sets.
 //!
-//! The algorithms follow Redis step by step, because they determine the encoding and the order of the result, which clients can observe.
+//! The algorithms follow Redis step by step, because they determine the encoding and the order of the result,
+//! which clients can observe.
 
 use super::{Member, Set, View};
 use crate::encodings::EncodingRules;
 
-/// Calls `take` for each member of the intersection, until it returns false. Returns how many members it has visited or looked
-/// up. There must be at least one set.
+/// Calls `take` for each member of the intersection, until it returns false. Returns how many members it has
+/// visited or looked up. There must be at least one set.
 pub fn intersection<'a>(
     rules: &EncodingRules,
     sets: &mut [&'a Set],

@@ -1,6 +1,7 @@
 //! The intset encoding: sorted integers in one allocation, all with the width that the widest one needs.
 //!
-//! The first byte is a tag that holds the width. It also identifies an intset, because packed strings never start with such a byte.
+//! The first byte is a tag that holds the width. It also identifies an intset, because packed strings never
+//! start with such a byte.
 
 use crate::packed;
 

@@ -1,7 +1,7 @@
 //! The compact encoding of scores.
 //!
-//! Most scores are moderately sized integers. They are stored as signed little-endian integers in as few bytes as possible, and 0 takes no
-//! bytes. Any other score takes the 8 bytes of the double.
+//! Most scores are moderately sized integers. They are stored as signed little-endian integers in as few
+//! bytes as possible, and 0 takes no bytes. Any other score takes the 8 bytes of the double.
 
 /// The largest magnitude that is stored as an integer. A double represents all such integers exactly.
 const INTEGER_MAX: f64 = (1_u64 << 52) as f64;

@@ -70,7 +70,8 @@ impl Stream {
         self.extra().is_some_and(|extra| extra.config.max_len > 0 || extra.config.max_age_ms > 0)
     }
 
-    /// Whether the stream has `IDMP` settings of its own, or still recognizes a retry of a producer at `now_ms`.
+    /// Whether the stream has `IDMP` settings of its own, or still recognizes a retry of a producer at
+    /// `now_ms`.
     #[must_use]
     pub fn has_producers(&self, now_ms: u64) -> bool {
         self.extra().is_some_and(|extra| {

@@ -1,14 +1,17 @@
-//! Gaps: entries that the subscriber of a consumer group has missed. Every gap must be reported to the subscriber.
+//! Gaps: entries that the subscriber of a consumer group has missed. Every gap must be reported to the
+//! subscriber.
 //!
-//! Trimming removes entries from the front, so one ID in the stream records it for all groups. Any other gap can lie between entries that
-//! still exist. Each group that has yet to pass such a gap records it, and the subscriber reads up to it first.
+//! Trimming removes entries from the front, so one ID in the stream records it for all groups. Any other gap
+//! can lie between entries that still exist. Each group that has yet to pass such a gap records it, and the
+//! subscriber reads up to it first.
 
 use super::{Group, Stream, StreamId};
 
 /// What a group records about gaps. It is empty below cluster version 7.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Gaps {
-    /// For a group placed at `0-0`: how far the stream had been trimmed by then. The subscriber did not ask for those entries.
+    /// For a group placed at `0-0`: how far the stream had been trimmed by then. The subscriber did not ask
+    /// for those entries.
     pub trimmed_before: StreamId,
     /// The ids that the first and the last gap follow.
     pub after: Option<(StreamId, StreamId)>,
@@ -33,8 +36,8 @@ impl Group {
 impl Stream {
     /// The highest id that trimming may have removed.
     ///
-    /// Redis's serialization has no field for [`Self::trimmed_id`]. For a restored or imported stream that has lost entries to
-    /// trimming, every id before the first entry counts.
+    /// Redis's serialization has no field for [`Self::trimmed_id`]. For a restored or imported stream that
+    /// has lost entries to trimming, every id before the first entry counts.
     #[must_use]
     pub fn trimmed_up_to(&self) -> StreamId {
         let is_unrecorded = self.trimmed_id == StreamId::MIN
@@ -80,7 +83,8 @@ impl Stream {
         });
     }
 
-    /// Records that `XSETID` is about to set the last id. If it lowers the id, new entries can get ids that groups have passed.
+    /// Records that `XSETID` is about to set the last id. If it lowers the id, new entries can get ids that
+    /// groups have passed.
     pub fn note_last_id(&mut self, id: StreamId) {
         if id >= self.last_id {
             return;

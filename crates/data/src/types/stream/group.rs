@@ -87,7 +87,8 @@ impl Group {
         }
     }
 
-    /// A copy with only these pending entries, their owners, and `consumer` if it exists. `None` if an entry is not pending.
+    /// A copy with only these pending entries, their owners, and `consumer` if it exists. `None` if an entry
+    /// is not pending.
     #[must_use]
     pub fn excerpt(&self, consumer: &[u8], ids: &std::collections::BTreeSet<StreamId>) -> Option<Self> {
         let pending: Vec<&Pending> = ids.iter().map(|id| self.pending(*id)).collect::<Option<_>>()?;
@@ -104,8 +105,8 @@ impl Group {
         Self::from_parts(&self.name, self.last_id, self.entries_read, consumers, pending)
     }
 
-    /// Builds a group from consumers sorted by name and pending entries sorted by ID. Each owned entry comes with the index of its
-    /// consumer. `None` if the order or an index is wrong.
+    /// Builds a group from consumers sorted by name and pending entries sorted by ID. Each owned entry comes
+    /// with the index of its consumer. `None` if the order or an index is wrong.
     pub fn from_parts(
         name: &[u8],
         last_id: StreamId,
@@ -352,8 +353,8 @@ impl Group {
         }
     }
 
-    /// Releases an entry from its consumer (`XNACK`), so that any consumer can claim it at once. If the entry is not pending, `known` makes
-    /// it pending, and without `known` this returns false.
+    /// Releases an entry from its consumer (`XNACK`), so that any consumer can claim it at once. If the entry
+    /// is not pending, `known` makes it pending, and without `known` this returns false.
     pub fn nack(&mut self, id: StreamId, known: bool, deliveries: impl Fn(u64) -> u64) -> bool {
         let place = match self.find_pending(id) {
             Ok(place) => place,
@@ -376,7 +377,8 @@ impl Group {
         true
     }
 
-    /// Transfers an entry to an existing consumer. An entry that was not pending starts with a delivery count of 1.
+    /// Transfers an entry to an existing consumer. An entry that was not pending starts with a delivery count
+    /// of 1.
     pub fn claim(&mut self, consumer: &[u8], id: StreamId, change: impl FnOnce(&mut Pending)) {
         let Some(owner) = self.consumer(consumer).map(|consumer| consumer.name.clone()) else { return };
         let old_owner = match self.find_pending(id) {

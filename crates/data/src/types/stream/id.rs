@@ -124,8 +124,8 @@ fn parse_parts(text: &[u8]) -> Option<(u64, Option<&[u8]>)> {
     })
 }
 
-/// Parses a number like C's `strtoull`, which Redis uses here: leading whitespace, `+` and zeros are allowed. A negative number is rejected
-/// in canonical form, and wraps around in any other form.
+/// Parses a number like C's `strtoull`, which Redis uses here: leading whitespace, `+` and zeros are allowed.
+/// A negative number is rejected in canonical form, and wraps around in any other form.
 fn parse_u64(text: &[u8]) -> Option<u64> {
     if crate::number::parse_i64(text).is_some_and(|number| number < 0) {
         return None;

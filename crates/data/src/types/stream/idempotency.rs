@@ -1,4 +1,5 @@
-//! Idempotent producers (`XADD ... IDMP`): the index of recent idempotency IDs. A retry with a known ID adds no entry.
+//! Idempotent producers (`XADD ... IDMP`): the index of recent idempotency IDs. A retry with a known ID adds
+//! no entry.
 
 use std::sync::Arc;
 

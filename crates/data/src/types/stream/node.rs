@@ -1,7 +1,7 @@
 //! A stream node: consecutive entries in one listpack, with the same layout as in Redis.
 //!
-//! The node starts with the counts of live and deleted entries, the number and the names of the first entry's fields, and a zero. Each
-//! entry then has:
+//! The node starts with the counts of live and deleted entries, the number and the names of the first entry's
+//! fields, and a zero. Each entry then has:
 //!
 //! - flags, and its ID as a delta from the first ID;
 //! - the number and the names of its fields, only if they differ from those of the first entry;
@@ -63,7 +63,8 @@ pub struct Entry<'a> {
 impl Node {
     /// Creates a node with one entry, given as alternating fields and values.
     pub(super) fn new(id: StreamId, pairs: &[&[u8]]) -> Self {
-        /// Space for the integer elements. Most strings need 2 more bytes each, for the header and the backlen.
+        /// Space for the integer elements. Most strings need 2 more bytes each, for the header and the
+        /// backlen.
         const NUMBERS_BYTES: usize = 32;
         let bytes: usize = pairs.iter().map(|text| text.len() + 2).sum();
         let mut pack = listpack::new(bytes + NUMBERS_BYTES);
@@ -153,8 +154,8 @@ impl Node {
         appender.finish();
     }
 
-    /// Frees the spare capacity of a full node. It copies instead of shrinking, because an allocator may keep a shrunk allocation in place
-    /// while half of it is in use.
+    /// Frees the spare capacity of a full node. It copies instead of shrinking, because an allocator may keep
+    /// a shrunk allocation in place while half of it is in use.
     pub(super) fn seal(&mut self) {
         if self.pack.capacity() > self.pack.len() {
             self.pack = Arc::new(self.pack.to_vec());
@@ -165,7 +166,8 @@ impl Node {
     pub(super) fn delete(&mut self, places: &[usize]) {
         let (len, deleted, deleted_at) = (self.len(), self.deleted(), self.deleted_at());
         let pack = Arc::make_mut(&mut self.pack);
-        // Work from the back: flags that a RESTORE payload encoded with extra bytes shrink, which moves the later entries.
+        // Work from the back: flags that a RESTORE payload encoded with extra bytes shrink, which moves the
+        // later entries.
         for &at in places.iter().rev() {
             let flags = listpack::get(pack, at).int().expect("a valid node has flags here");
             listpack::replace_int(pack, at, flags | DELETED);

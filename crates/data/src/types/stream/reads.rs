@@ -1,12 +1,13 @@
 //! The read progress of consumer groups: `entries-read`, lag, and idle entries.
 //!
-//! A group counts the entries delivered to it. The count is exact as long as no entry ahead of the group has been deleted. Otherwise it can
-//! be derived only at the two ends of the stream.
+//! A group counts the entries delivered to it. The count is exact as long as no entry ahead of the group has
+//! been deleted. Otherwise it can be derived only at the two ends of the stream.
 
 use super::{Group, Node, Stream, StreamId};
 
 impl Stream {
-    /// The delivery times and IDs of the pending entries that still exist and have been idle for at least `idle_ms`, oldest first.
+    /// The delivery times and IDs of the pending entries that still exist and have been idle for at least
+    /// `idle_ms`, oldest first.
     pub fn idle_entries(
         &self,
         group: &Group,

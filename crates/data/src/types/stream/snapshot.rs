@@ -1,7 +1,7 @@
 //! Serialization of a stream for snapshots and digests.
 //!
-//! There is one field for the header, one per idempotency record, and one per node. Each consumer group then has one field for its header,
-//! one per consumer, and one per pending entry.
+//! There is one field for the header, one per idempotency record, and one per node. Each consumer group then
+//! has one field for its header, one per consumer, and one per pending entry.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -339,7 +339,8 @@ impl Builder for StreamBuilder {
 }
 
 impl Stream {
-    /// Installs nodes, and groups that are distinct and sorted by name. `None` if the nodes are out of order or exceed the last ID.
+    /// Installs nodes, and groups that are distinct and sorted by name. `None` if the nodes are out of order
+    /// or exceed the last ID.
     pub fn with_parts(mut self, mut nodes: Vec<Node>, groups: Vec<Arc<Group>>) -> Option<Self> {
         let ascend = nodes.windows(2).all(|pair| pair[0].last() < pair[1].first());
         let last = nodes.last().map_or(StreamId::MIN, Node::last);

@@ -82,7 +82,8 @@ impl Stream {
         self.groups().any(|group| group.last_id() < id || group.pending(id).is_some())
     }
 
-    /// The entries beyond the threshold that no group needs: ACKED at cluster version 6. Later versions use [`Self::plan_trim`].
+    /// The entries beyond the threshold that no group needs: ACKED at cluster version 6. Later versions use
+    /// [`Self::plan_trim`].
     #[must_use]
     pub fn surplus_not_needed(&self, trim: &Trim) -> Vec<StreamId> {
         let read_to = self.groups().map(super::Group::last_id).min().unwrap_or(StreamId::MAX);

@@ -1,8 +1,9 @@
-//! Trimming entry by entry, for the `ACKED` and `DELREF` options, which look at the consumer groups of each entry.
+//! Trimming entry by entry, for the `ACKED` and `DELREF` options, which look at the consumer groups of each
+//! entry.
 //!
-//! The result is that of Redis, so that a stream that replays the commands of a Redis primary stays equal to it. Nodes are visited
-//! from the front. The first node that an approximate trim would keep is the last one visited, also if it holds pending entries and
-//! the stream stays longer than asked for.
+//! The result is that of Redis, so that a stream that replays the commands of a Redis primary stays equal to
+//! it. Nodes are visited from the front. The first node that an approximate trim would keep is the last one
+//! visited, also if it holds pending entries and the stream stays longer than asked for.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -23,7 +24,8 @@ pub enum Removable {
     },
 }
 
-/// The entries that a trim removes. It is valid until the stream changes, and smaller than the nodes that it names.
+/// The entries that a trim removes. It is valid until the stream changes, and smaller than the nodes that it
+/// names.
 #[derive(Debug, Default)]
 pub struct TrimPlan {
     nodes: Vec<NodePlan>,
@@ -52,8 +54,8 @@ impl TrimPlan {
     }
 }
 
-/// Tells for ascending IDs whether a group has them pending. It asks a group only when it passes one of its pending entries, so a trim does
-/// not take entries × groups steps.
+/// Tells for ascending IDs whether a group has them pending. It asks a group only when it passes one of its
+/// pending entries, so a trim does not take entries × groups steps.
 struct PendingCursor<'a> {
     groups: Vec<&'a Group>,
     /// The next pending ID of each group, and the group's index.
@@ -144,8 +146,8 @@ impl Stream {
         plan
     }
 
-    /// Removes the entries of a plan that was made for this state, and returns their number. Records the last one as
-    /// [`Self::trim_and_record`] does.
+    /// Removes the entries of a plan that was made for this state, and returns their number. Records the last
+    /// one as [`Self::trim_and_record`] does.
     pub fn execute_trim(&mut self, plan: &TrimPlan) -> u64 {
         // From the back, so that the removal of a node leaves the remaining indexes valid.
         for node in plan.nodes.iter().rev() {
@@ -162,7 +164,8 @@ impl Stream {
         plan.removed
     }
 
-    /// Removes the entries of a plan for [`Removable::All`] from the pending entries lists of all groups. Call it before the trim.
+    /// Removes the entries of a plan for [`Removable::All`] from the pending entries lists of all groups.
+    /// Call it before the trim.
     pub fn remove_planned_references(&mut self, plan: &TrimPlan) {
         let Some(ids) = &plan.ids else { return };
         let mut pending = PendingCursor::new(self.groups());
@@ -182,7 +185,8 @@ impl Stream {
         self.acknowledge_all(by_name(pending.groups.into_iter().zip(found)));
     }
 
-    /// Removes these ids from the pending entries lists of all groups, whether the stream has such entries or not.
+    /// Removes these ids from the pending entries lists of all groups, whether the stream has such entries or
+    /// not.
     pub fn remove_references(&mut self, ids: &[StreamId]) {
         let pending_of =
             |group: &Group| ids.iter().copied().filter(|id| group.pending(*id).is_some()).collect();

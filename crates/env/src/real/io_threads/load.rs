@@ -40,7 +40,8 @@ fn waited() -> u64 {
 }
 
 impl Load {
-    /// Takes a sample if a window has passed, and returns whether it did. The measured thread calls this periodically.
+    /// Takes a sample if a window has passed, and returns whether it did. The measured thread calls this
+    /// periodically.
     pub(super) fn look(&self) -> bool {
         let now = read(ClockId::Monotonic);
         let past = now - self.since.load(Ordering::Relaxed);

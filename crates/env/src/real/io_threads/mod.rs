@@ -20,7 +20,8 @@ use self::plan::{Advice, Seen};
 use crate::clock::{self, Instant};
 use crate::io_threads::{IoTask, IoThreads};
 
-/// An environment variable for tests and benchmarks. `yes` moves connections constantly, and `away` moves them whatever the load.
+/// An environment variable for tests and benchmarks. `yes` moves connections constantly, and `away` moves
+/// them whatever the load.
 pub const RESTLESS: &str = "QUORATE_RESTLESS";
 
 /// A connection considers moving once per this many pipelines.
@@ -83,7 +84,8 @@ impl RealIoThreads {
         }
     }
 
-    /// Returns the current advice if it `applies` to the calling connection, and enough connections have not followed it yet.
+    /// Returns the current advice if it `applies` to the calling connection, and enough connections have not
+    /// followed it yet.
     fn take_advice(&self, clients: usize, applies: impl FnOnce(Advice) -> bool) -> Option<Advice> {
         if self.load.look() {
             self.replan(clients);

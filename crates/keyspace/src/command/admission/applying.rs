@@ -9,8 +9,9 @@ use crate::command::{self, Command, Flags, is_lease_command};
 use crate::state::catalog::renames::Renames;
 use crate::state::keyspace::Keyspace;
 
-/// The replicated setting that hides internal commands from ONCE before the cluster version is raised to 7. The leader sets it when all
-/// members are upgraded, because a gateway node cannot see the jobs that a script will build.
+/// The replicated setting that hides internal commands from ONCE before the cluster version is raised to 7.
+/// The leader sets it when all members are upgraded, because a gateway node cannot see the jobs that a script
+/// will build.
 pub const HIDES_INTERNAL_SETTING: &str = "debug.hide-internal-commands";
 
 static NO_RENAMES: Renames = Renames::new(Vec::new());
@@ -101,7 +102,8 @@ impl Keyspace {
         Ok(matches!(line, std::borrow::Cow::Owned(_)).then(|| line[0].to_vec()))
     }
 
-    /// Whether ONCE accepts only client commands. Cluster version 6 also accepted internal ones, and old logs must replay that way.
+    /// Whether ONCE accepts only client commands. Cluster version 6 also accepted internal ones, and old logs
+    /// must replay that way.
     pub(crate) fn hides_internal_commands(&self) -> bool {
         self.level().checks_nested_commands || self.meta.metadata.contains_key(HIDES_INTERNAL_SETTING)
     }
@@ -120,7 +122,8 @@ impl Keyspace {
         command.flags.contains(Flags::DENYOOM).then_some(command)
     }
 
-    /// Whether a command would write a key whose write-behind queue is full because the origin is too far behind.
+    /// Whether a command would write a key whose write-behind queue is full because the origin is too far
+    /// behind.
     pub(crate) fn is_write_behind_full(&self, db: usize, args: &[&[u8]]) -> bool {
         self.full_captures(db).any(|capture| {
             command::resolve_logged(args, self.level()).is_ok_and(|command| {

@@ -7,7 +7,8 @@ use crate::command::{Command, Flags, ScriptSource};
 use crate::state::keyspace::Keyspace;
 
 impl Keyspace {
-    /// Whether a command may write, as far as is known before it runs. Scripts and functions may declare `no-writes`.
+    /// Whether a command may write, as far as is known before it runs. Scripts and functions may declare
+    /// `no-writes`.
     #[must_use]
     pub fn may_write(&self, command: &Command, args: &[&[u8]]) -> bool {
         if command.flags.contains(Flags::WRITE) {
@@ -16,7 +17,8 @@ impl Keyspace {
         command.flags.contains(Flags::MAY_REPLICATE) && !self.declares_no_writes(command, args)
     }
 
-    /// Whether a command runs a script without a shebang. Such a script declares no flags, so its commands are checked while it runs.
+    /// Whether a command runs a script without a shebang. Such a script declares no flags, so its commands
+    /// are checked while it runs.
     #[must_use]
     pub fn runs_script_without_shebang(&self, command: &Command, args: &[&[u8]]) -> bool {
         let Some(what) = args.get(1) else { return false };

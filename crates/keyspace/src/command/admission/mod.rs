@@ -1,8 +1,9 @@
 //! Admission: whether a client's command line may run.
 //!
-//! A command can arrive directly, in a transaction, from a script, wrapped in ONCE, or as a job. [`admit`] decides for all of them. The
-//! gateway node calls it before a command enters the log, always with the newest cluster version. Apply calls it again on every replica,
-//! because users may have changed in between, and because only apply sees what scripts and jobs call.
+//! A command can arrive directly, in a transaction, from a script, wrapped in ONCE, or as a job. [`admit`]
+//! decides for all of them. The gateway node calls it before a command enters the log, always with the newest
+//! cluster version. Apply calls it again on every replica, because users may have changed in between, and
+//! because only apply sees what scripts and jobs call.
 //!
 //! | module | contents |
 //! |---|---|
@@ -38,8 +39,9 @@ pub use crate::state::catalog::renames::{RENAMES_PREFIX, Renames};
 
 /// The error for DEBUG when `enable-debug-command` forbids it.
 pub const DEBUG_NOT_ALLOWED: CommandError = CommandError::fixed(
-    "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local \
-     connection, otherwise you need to set this option in the configuration file, and then restart the server.",
+    "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it \
+     from a local connection, otherwise you need to set this option in the configuration file, and then \
+     restart the server.",
 );
 /// Redis's reply, by which applications recognize a standalone server.
 pub const NO_CLUSTER: CommandError = CommandError::fixed("ERR This instance has cluster support disabled");
@@ -48,8 +50,8 @@ pub(crate) const SESSION_ONLY: CommandError = CommandError::fixed("ERR this comm
 pub(crate) const NOT_FROM_SCRIPTS: CommandError =
     CommandError::fixed("ERR This Redis command is not allowed from script");
 pub(crate) const NO_SEARCH_HERE: CommandError = CommandError::fixed(
-    "ERR a search cannot run here: send it by itself, in a read-only transaction, or from a read-only script (EVAL_RO, no-writes) \
-     that names the command, outside of snapshots and on a node with all shards",
+    "ERR a search cannot run here: send it by itself, in a read-only transaction, or from a read-only script \
+     (EVAL_RO, no-writes) that names the command, outside of snapshots and on a node with all shards",
 );
 pub(crate) const ONCE_IN_ONCE: CommandError = CommandError::fixed("ERR ONCE names one command");
 const NOT_A_JOB: CommandError = CommandError::fixed(
@@ -98,7 +100,8 @@ pub trait Caller {
 /// Why a command line may not run.
 #[derive(Clone, Debug)]
 pub enum Refusal {
-    /// The user lacks a permission for this command, which may be nested. Argument indexes count from the start of the whole line.
+    /// The user lacks a permission for this command, which may be nested. Argument indexes count from the
+    /// start of the whole line.
     Denied(&'static Command, Denied),
     /// Any other reason.
     Error(CommandError),
@@ -110,8 +113,8 @@ impl From<CommandError> for Refusal {
     }
 }
 
-/// Decides whether a command, and every command nested in it, may run. `args` has the right arity, and [`Renames::line`] was applied to it.
-/// Nested names are looked up among client commands only.
+/// Decides whether a command, and every command nested in it, may run. `args` has the right arity, and
+/// [`Renames::line`] was applied to it. Nested names are looked up among client commands only.
 ///
 /// # Errors
 /// The first reason to reject the command.
@@ -223,8 +226,9 @@ fn admit_job(caller: &impl Caller, route: Route, text: &[u8]) -> Result<Vec<Vec<
     Ok(line.iter().map(|word| word.to_vec()).collect())
 }
 
-/// XREADGROUP creates its consumer before it blocks, and release e05e00e panics if the command is then too large to block. Such a command
-/// must never enter a log that a replica of that release applies. `whole` is the line that would block.
+/// XREADGROUP creates its consumer before it blocks, and release e05e00e panics if the command is then too
+/// large to block. Such a command must never enter a log that a replica of that release applies. `whole` is
+/// the line that would block.
 fn check_blocking_read(
     route: Route,
     command: &Command,

@@ -1,7 +1,7 @@
 //! Protects the write-behind queue of an origin, the HTTP source of a cache.
 //!
-//! The node sends each job of that queue to the origin as a PUT or a DELETE. Permission to change the queue is therefore permission to
-//! write every key of the origin.
+//! The node sends each job of that queue to the origin as a PUT or a DELETE. Permission to change the queue
+//! is therefore permission to write every key of the origin.
 
 use quorate_data::error::CommandError;
 use quorate_data::glob;
@@ -27,13 +27,15 @@ const QUEUE_DENIED: CommandError = CommandError::fixed(
     "NOPERM changing the queue of an origin needs the permission to write all keys of that origin",
 );
 const INDIRECT_DENIED: CommandError = CommandError::fixed(
-    "NOPERM below cluster version 7, a user that can write the queue of an origin but not all its keys cannot run scripts or add jobs with CALL",
+    "NOPERM below cluster version 7, a user that can write the queue of an origin but not all its keys \
+     cannot run scripts or add jobs with CALL",
 );
 const SWAP_REFUSED: CommandError =
     CommandError::fixed("ERR SWAPDB cannot exchange database 0 while its writes are sent to an origin");
 
 impl WriteCtx<'_> {
-    /// Checks a write command against the origins, from cluster version 7 on. It runs before the handler of every write.
+    /// Checks a write command against the origins, from cluster version 7 on. It runs before the handler of
+    /// every write.
     #[cold]
     pub(crate) fn check_origins(&mut self) -> Outcome {
         let db = self.db();
@@ -59,7 +61,8 @@ impl WriteCtx<'_> {
 }
 
 impl Keyspace {
-    /// Checks a client's command against the origins before it enters the log. Below cluster version 7, apply does not check it.
+    /// Checks a client's command against the origins before it enters the log. Below cluster version 7, apply
+    /// does not check it.
     ///
     /// # Errors
     /// If the command could make the node write keys at an origin that the user may not write.

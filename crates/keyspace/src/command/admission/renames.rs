@@ -1,7 +1,8 @@
 //! `rename-command`: commands that clients know by another name, or not at all.
 //!
-//! A gateway node applies its own table to what its clients send. Scripts and jobs run on every replica, so each node also publishes its
-//! table as a replicated setting, and apply uses all of them together. ACL rules always use the real names.
+//! A gateway node applies its own table to what its clients send. Scripts and jobs run on every replica, so
+//! each node also publishes its table as a replicated setting, and apply uses all of them together. ACL rules
+//! always use the real names.
 
 use std::borrow::Cow;
 
@@ -51,7 +52,8 @@ impl Renames {
             .any(|other| name.eq_ignore_ascii_case(other.as_bytes()))
     }
 
-    /// Like [`Self::line`], for a stored job. The job keeps running under the real name, which was valid when it was added.
+    /// Like [`Self::line`], for a stored job. The job keeps running under the real name, which was valid when
+    /// it was added.
     pub(super) fn stored_line<'a>(&'a self, args: &'a [&'a [u8]]) -> Cow<'a, [&'a [u8]]> {
         self.line(args).unwrap_or(Cow::Borrowed(args))
     }

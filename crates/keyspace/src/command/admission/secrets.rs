@@ -1,14 +1,17 @@
-//! Selects the commands for the audit log, and redacts secret arguments for the audit log, MONITOR and SLOWLOG.
+//! Selects the commands for the audit log, and redacts secret arguments for the audit log, MONITOR and
+//! SLOWLOG.
 
 use crate::command::{Command, Nested, Props, Secrets, named};
 
 /// Replaces a secret.
 const REDACTED: &[u8] = b"(redacted)";
 
-/// Whether the value of the parameter with this name is redacted. The parameter table decides, which is in a higher crate.
+/// Whether the value of the parameter with this name is redacted. The parameter table decides, which is in a
+/// higher crate.
 type IsSecret = fn(&[u8]) -> bool;
 
-/// The parameters that count as passwords in a job. This list decides a reply during apply, so it cannot follow the parameter table.
+/// The parameters that count as passwords in a job. This list decides a reply during apply, so it cannot
+/// follow the parameter table.
 const PASSWORDS_IN_JOBS: &[&str] = &[
     "requirepass",
     "masterauth",
@@ -59,7 +62,8 @@ fn has_url_with_secret(text: &[u8]) -> bool {
         || urls.any(|url| url.split(['?', '&']).skip(1).any(is_secret))
 }
 
-/// Redacts the arguments that the command table marks as secrets. The result decides a reply during apply: see [`has_password`].
+/// Redacts the arguments that the command table marks as secrets. The result decides a reply during apply:
+/// see [`has_password`].
 fn without_declared_secrets<'a>(command: &Command, args: &[&'a [u8]], is_secret: IsSecret) -> Vec<&'a [u8]> {
     let (mut shown, (command, at)) = (args.to_vec(), innermost(command, args));
     redact(command, &mut shown[at..], is_secret);
@@ -86,8 +90,9 @@ fn offset_of_inner_line(command: &Command) -> Option<usize> {
     }
 }
 
-/// The command line and its outcome for the audit log. The rules of a successful ACL SETUSER are shown, except for passwords. If it failed,
-/// all rules are redacted: any of them may be a mistyped password, and the error repeats it.
+/// The command line and its outcome for the audit log. The rules of a successful ACL SETUSER are shown,
+/// except for passwords. If it failed, all rules are redacted: any of them may be a mistyped password, and
+/// the error repeats it.
 #[must_use]
 pub fn audit_line(
     command: &Command,

@@ -46,7 +46,14 @@ pub fn markdown() -> String {
 }
 
 fn overview(out: &mut String) {
-    out.push_str("\n## Commands\n\nAll commands and subcommands of Redis 7.2, and the newer ones that Quorate supports, by group:\n\n");
+    out.push_str(
+        "\n\
+                  ## Commands\n\
+                  \n\
+                  All commands and subcommands of Redis 7.2, and the newer ones that Quorate supports, by \
+                  group:\n\
+                  \n",
+    );
     out.push_str("| group | complete | partial | absent |\n|---|---|---|---|\n");
     for (group, title) in SECTIONS {
         let link = format!("[{title}](#{})", title.to_ascii_lowercase().replace(' ', "-"));
@@ -95,7 +102,8 @@ fn display_name(name: &str) -> String {
     name.to_ascii_uppercase().replace('|', " ")
 }
 
-/// Turns a note into a sentence. The notes of absent commands are error fragments, without a capital letter or a full stop.
+/// Turns a note into a sentence. The notes of absent commands are error fragments, without a capital letter
+/// or a full stop.
 fn sentence(note: &str) -> String {
     let Some(first) = note.chars().next() else { return String::new() };
     let end = if note.ends_with('.') { "" } else { "." };

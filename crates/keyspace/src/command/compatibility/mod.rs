@@ -1,7 +1,7 @@
 //! The support status of every Redis 7.2 command.
 //!
-//! `docs/reference/redis-commands.md` is generated from the command table and the list of absent commands. The note of an absent command is also part of
-//! the error that a client gets for it.
+//! `docs/reference/redis-commands.md` is generated from the command table and the list of absent commands.
+//! The note of an absent command is also part of the error that a client gets for it.
 
 mod document;
 
@@ -67,7 +67,8 @@ static ABSENT: [(&str, &str); 19] = [
     ("cluster|setslot", SLOTS),
 ];
 
-/// Commands that only sessions know, and that scripts therefore lack. A script can inspect these error texts, so they must never change.
+/// Commands that only sessions know, and that scripts therefore lack. A script can inspect these error texts,
+/// so they must never change.
 static MISSING_IN_SCRIPTS: [(&str, &str); 4] = [
     ("sentinel", "failover is built in: no other software watches the nodes"),
     ("psync", REPLICATION),
@@ -97,7 +98,8 @@ pub fn entries() -> impl Iterator<Item = &'static Entry> {
     ENTRIES.iter()
 }
 
-/// The error for a Redis command that is not implemented. `word` is case-insensitive. `None` if Redis has no such command either.
+/// The error for a Redis command that is not implemented. `word` is case-insensitive. `None` if Redis has no
+/// such command either.
 pub(super) fn not_implemented(container: Option<&str>, word: &[u8]) -> Option<CommandError> {
     let word = std::str::from_utf8(word).ok()?.to_ascii_lowercase();
     let name = container.map_or_else(|| word.clone(), |container| format!("{container}|{word}"));

@@ -78,8 +78,8 @@ pub(crate) fn randomkey(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
 
 /// A uniformly random live key. The choice depends only on the keys and the random numbers (R11).
 ///
-/// Rejection sampling: choose one of 2^`bits` hash ranges, with about 16 to 32 keys each. Accept it with a probability proportional to its
-/// number of keys, then choose one of them.
+/// Rejection sampling: choose one of 2^`bits` hash ranges, with about 16 to 32 keys each. Accept it with a
+/// probability proportional to its number of keys, then choose one of them.
 #[expect(clippy::disallowed_methods, reason = "only an injected bug uses the layout")]
 pub(crate) fn random_record<'a>(
     keyspace: &'a Keyspace,
@@ -126,7 +126,8 @@ pub(crate) fn scan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Comma
     reply_scan(ctx.args, level, || ctx.depend_on_database(), from, reply)
 }
 
-/// `from` gets a hash and the COUNT. It iterates from that hash on, and yields `None` for a key that counts as work but is not returned.
+/// `from` gets a hash and the COUNT. It iterates from that hash on, and yields `None` for a key that counts
+/// as work but is not returned.
 fn reply_scan<'a, I: Iterator<Item = Stored<'a>>>(
     args: &[&[u8]],
     level: &Behaviour,
@@ -169,7 +170,8 @@ fn reply_scan<'a, I: Iterator<Item = Stored<'a>>>(
     Ok(())
 }
 
-/// A command on a whole database of a read view, in all logs. It gets the arguments, the cluster version and a seed, and writes nothing if it fails.
+/// A command on a whole database of a read view, in all logs. It gets the arguments, the cluster version and
+/// a seed, and writes nothing if it fails.
 type ViewHandler =
     fn(&[ViewDatabase<'_>], &[&[u8]], &Behaviour, u64, &mut Reply<'_>) -> Result<(), CommandError>;
 

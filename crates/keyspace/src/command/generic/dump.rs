@@ -36,12 +36,14 @@ pub struct DumpedKey {
     pub expire_at_ms: u64,
     /// The argument for `RESTORE`. A lock has none: its fencing token would become valid again.
     pub payload: Option<Vec<u8>>,
-    /// Whether change data capture writes into the key. That is a setting of the cluster, and no payload holds it.
+    /// Whether change data capture writes into the key. That is a setting of the cluster, and no payload
+    /// holds it.
     pub is_capture_target: bool,
 }
 
 impl Keyspace {
-    /// The payload of a value at the current cluster version. The caller rejects locks, and queues below version 7.
+    /// The payload of a value at the current cluster version. The caller rejects locks, and queues below
+    /// version 7.
     pub(crate) fn payload(&self, value: &Value, version: Version, now_ms: u64) -> Vec<u8> {
         match self.level().dumps_every_type {
             true => self.whole_payload(value, version, now_ms),
@@ -59,7 +61,8 @@ impl Keyspace {
         }
     }
 
-    /// A key with its complete value, even at a cluster version whose `DUMP` omits something. `None` if the key does not exist.
+    /// A key with its complete value, even at a cluster version whose `DUMP` omits something. `None` if the
+    /// key does not exist.
     #[must_use]
     pub fn dump_whole(&self, db: usize, key: &[u8]) -> Option<DumpedKey> {
         let record = self.live(db, self.hash(key), key)?;
@@ -72,7 +75,8 @@ impl Keyspace {
         })
     }
 
-    /// The expiry time (0: none) and the payload of a key that `COPY` accepts. `None` for a missing key, a lock or a queue.
+    /// The expiry time (0: none) and the payload of a key that `COPY` accepts. `None` for a missing key, a
+    /// lock or a queue.
     #[must_use]
     pub fn dump(&self, db: usize, key: &[u8]) -> Option<(u64, Vec<u8>)> {
         let record = self.live(db, self.hash(key), key)?;
@@ -82,7 +86,8 @@ impl Keyspace {
     }
 }
 
-/// The options of `RESTORE`. Idle time and access frequency are node-local (R12): each node records them by its own clock.
+/// The options of `RESTORE`. Idle time and access frequency are node-local (R12): each node records them by
+/// its own clock.
 #[derive(Default)]
 struct Options {
     replace: bool,

@@ -22,7 +22,8 @@ pub(crate) fn parse_ranges(args: &[&[u8]]) -> Result<SlotSet, CommandError> {
 }
 
 impl Keyspace {
-    /// Removes the keys of these slots from a database. Like a whole flush, it publishes no notifications and deletes nothing at an origin.
+    /// Removes the keys of these slots from a database. Like a whole flush, it publishes no notifications and
+    /// deletes nothing at an origin.
     pub(crate) fn flush_slots(&mut self, db: usize, slots: &SlotSet) {
         let is_meant = |key: &[u8]| slots.contains(slot(key));
         let leased =

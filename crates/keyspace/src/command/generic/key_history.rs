@@ -27,7 +27,8 @@ impl<'a> Author<'a> {
         Some(Self { user, count, words }).filter(|author| !author.words.is_empty())
     }
 
-    /// Whether the command names just one key. The arguments of other commands may hold keys and values that the reader may not see.
+    /// Whether the command names just one key. The arguments of other commands may hold keys and values that
+    /// the reader may not see.
     fn has_one_key(&self) -> bool {
         lookup(self.words[0].0).is_some_and(|command| match command.keys {
             [key] => {

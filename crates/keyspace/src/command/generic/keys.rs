@@ -226,7 +226,8 @@ fn move_value(ctx: &mut WriteCtx<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Publishes `new` for an existing key that is about to be overwritten with another key's value, because Redis deletes it first.
+/// Publishes `new` for an existing key that is about to be overwritten with another key's value, because
+/// Redis deletes it first.
 pub(crate) fn notify_replaced(ctx: &mut WriteCtx<'_>, db: usize, key: &[u8]) {
     if ctx.peek_in(db, key).is_some() {
         ctx.notify_in(db, NotifyFlags::NEW, "new", key);
@@ -332,7 +333,8 @@ pub(crate) fn object_help(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     Ok(())
 }
 
-/// `MEMORY USAGE key [SAMPLES count]`: an estimate that depends only on the contents, so that all replicas agree (R13).
+/// `MEMORY USAGE key [SAMPLES count]`: an estimate that depends only on the contents, so that all replicas
+/// agree (R13).
 pub(crate) fn memory_usage(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     const SAMPLES_DEFAULT: usize = 5;
     let samples = match &ctx.args[3..] {
@@ -367,7 +369,8 @@ fn estimate_bytes(key: &[u8], value: &Value, samples: usize) -> usize {
     const COLLECTION_BYTES: usize = 64;
     /// The length prefix of an element in a shared allocation.
     const PACKED_PART_BYTES: usize = 2;
-    /// The hash and length of an element, its slot in a tree node, and its share of the node's spare capacity.
+    /// The hash and length of an element, its slot in a tree node, and its share of the node's spare
+    /// capacity.
     const PART_BYTES: usize = 32;
     let value_bytes = match (value, value.parts()) {
         // Their fields differ too much for a sample.

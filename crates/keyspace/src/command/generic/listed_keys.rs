@@ -1,7 +1,8 @@
 //! The keys of a database in a workspace that has not loaded them all: its own keys, and the
 //! [listed](crate::state::transactions::remote_keys::listings) names of the others.
 //!
-//! Without the listing, each function notes the query, and gives an arbitrary result in a run that will be discarded.
+//! Without the listing, each function notes the query, and gives an arbitrary result in a run that will be
+//! discarded.
 
 use quorate_data::{error::CommandError, glob, glob::TooComplex};
 use quorate_inject::{Bug, is_injected};
@@ -91,7 +92,8 @@ impl<'a> ListedDatabase<'a> {
         (in_shards + own).saturating_sub(loaded.count())
     }
 
-    /// Merges listed keys with those of the workspace, which has the current state of each key that it has loaded.
+    /// Merges listed keys with those of the workspace, which has the current state of each key that it has
+    /// loaded.
     fn merge(self, listed: &'a [ListedKey], from: u64) -> impl Iterator<Item = Stored<'a>> {
         let stored = move |listed: &'a ListedKey| {
             let name = KeyName { key: &listed.key, type_name: &listed.type_name };

@@ -31,11 +31,12 @@ pub(crate) fn listed_keys(args: &[&[u8]]) -> Option<usize> {
     None
 }
 
-/// `\0extract rdb-version bytes key [key ...]`: replies with the keyspace version at which a WATCH starts (R16) and, for each key, its
-/// expiry time (0: none) and DUMP payload, or null. It stops after the key that takes the total beyond `bytes`.
+/// `\0extract rdb-version bytes key [key ...]`: replies with the keyspace version at which a WATCH starts
+/// (R16) and, for each key, its expiry time (0: none) and DUMP payload, or null. It stops after the key that
+/// takes the total beyond `bytes`.
 ///
-/// From cluster version 7 on, the payload of a lock is empty. In earlier versions, locks and queues look like strings, and the session asks
-/// for their type.
+/// From cluster version 7 on, the payload of a lock is empty. In earlier versions, locks and queues look like
+/// strings, and the session asks for their type.
 pub(crate) fn extract(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let number = |i| parse_i64(ctx.arg(i)).ok_or(CommandError::NOT_AN_INTEGER);
     let version = Version::from_number(number(1)?).ok_or(CommandError::SYNTAX)?;

@@ -1,7 +1,7 @@
 //! Access statistics of keys: `OBJECT IDLETIME` and `OBJECT FREQ`.
 //!
-//! They are local to the node that executes the command (R12). In a transaction or a script every replica must give the same reply, so
-//! every key looks newly created (R13).
+//! They are local to the node that executes the command (R12). In a transaction or a script every replica
+//! must give the same reply, so every key looks newly created (R13).
 
 use quorate_data::error::CommandError;
 
@@ -10,12 +10,12 @@ use crate::command::reply::Reply;
 use crate::state::storage::access::LFU_INIT_VAL;
 
 const NO_LFU: CommandError = CommandError::fixed(
-    "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \
-     between policies at runtime LRU and LFU data will take some time to adjust.",
+    "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
+     switching between policies at runtime LRU and LFU data will take some time to adjust.",
 );
 const LFU: CommandError = CommandError::fixed(
-    "ERR An LFU maxmemory policy is selected, idle time not tracked. Please note that when switching between policies at \
-     runtime LRU and LFU data will take some time to adjust.",
+    "ERR An LFU maxmemory policy is selected, idle time not tracked. Please note that when switching between \
+     policies at runtime LRU and LFU data will take some time to adjust.",
 );
 
 /// `OBJECT IDLETIME key`

@@ -254,7 +254,8 @@ fn reply_sorted(view: &View<'_>, elements: &[Bytes<'_>], options: &Options<'_>, 
     });
 }
 
-/// `SORT key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE destination]`
+/// `SORT key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE
+/// destination]`
 pub(crate) fn sort_any(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let mut options = Options::parse(&ctx.args[2..], true, ctx.may_read_all_keys())?;
     let view = View { get: &|key| ctx.get(key), rules: ctx.rules(), in_script: ctx.keyspace.scripts.running };

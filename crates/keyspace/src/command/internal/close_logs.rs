@@ -1,7 +1,8 @@
 //! Closes all logs but log 0, after a merge has emptied them (R230).
 //!
-//! One entry of log 0 decides this, from the state of log 0 alone. The migration that took the last slots of a log has also passed on its
-//! time, its version, its last fencing token and its ONCE results. What remains to check is that no transaction is unfinished.
+//! One entry of log 0 decides this, from the state of log 0 alone. The migration that took the last slots of
+//! a log has also passed on its time, its version, its last fencing token and its ONCE results. What remains
+//! to check is that no transaction is unfinished.
 
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
@@ -14,7 +15,8 @@ use crate::state::sharding::slot_map::plan::RebalancePlan;
 use crate::state::sharding::slot_map::{INITIAL_VOTERS_PREFIX, SLOT_MAP_SETTING, SlotMap};
 
 const IN_USE: CommandError = CommandError::fixed(
-    "ERR nothing was changed: other logs than log 0 have slots or pinned keys. See QUORATE REBALANCE STATUS and QUORATE SLOTS",
+    "ERR nothing was changed: other logs than log 0 have slots or pinned keys. See QUORATE REBALANCE STATUS \
+     and QUORATE SLOTS",
 );
 const UNFINISHED: CommandError =
     CommandError::fixed("TRYAGAIN nothing was changed: a transaction over several logs is not finished");
@@ -52,7 +54,8 @@ fn check_merged(keyspace: &Keyspace, slot_map: &SlotMap) -> Result<(), CommandEr
     if is_planned || is_used { Err(IN_USE) } else { Ok(()) }
 }
 
-/// Checks that log 0 needs no other log to finish a transaction. A commit record elsewhere matters only while log 0 has its lock.
+/// Checks that log 0 needs no other log to finish a transaction. A commit record elsewhere matters only while
+/// log 0 has its lock.
 fn check_no_transaction(keyspace: &Keyspace) -> Result<(), CommandError> {
     let locks = &keyspace.txn_locks;
     let awaits_participant = locks.commit_records.values().any(|record| !record.participants.is_empty());

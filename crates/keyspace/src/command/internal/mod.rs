@@ -1,5 +1,5 @@
-//! Internal commands, which only Quorate itself writes to the log: bootstrap, replicated settings, unblocking, change data capture, jobs
-//! and eviction.
+//! Internal commands, which only Quorate itself writes to the log: bootstrap, replicated settings,
+//! unblocking, change data capture, jobs and eviction.
 
 pub(crate) mod close_logs;
 pub(crate) mod participant;
@@ -28,8 +28,8 @@ const BOOTSTRAPPED: CommandError = CommandError::fixed("ERR the cluster is boots
 const NOT_A_HASH: CommandError = CommandError::fixed("ERR a password comes as its SHA-256, behind a #");
 const NOT_TEXT: CommandError = CommandError::fixed("ERR the name of a setting is text");
 
-/// `\0bootstrap hash-secret cluster-id [name value ...]`: sets the secret and the id (16 bytes each) and the initial settings. Changes
-/// nothing if the cluster is already bootstrapped.
+/// `\0bootstrap hash-secret cluster-id [name value ...]`: sets the secret and the id (16 bytes each) and the
+/// initial settings. Changes nothing if the cluster is already bootstrapped.
 pub(super) fn bootstrap(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let hash_key = ctx.arg(1).try_into().map_err(|_| NOT_SIXTEEN_BYTES)?;
     let cluster_id = ctx.arg(2).try_into().map_err(|_| NOT_SIXTEEN_BYTES)?;
@@ -64,7 +64,8 @@ pub(super) fn directory_set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Re
     Ok(())
 }
 
-/// Sets a replicated setting. `PASSWORD_SETTING` sets the default user's password instead: the value is its hash, or empty to remove it.
+/// Sets a replicated setting. `PASSWORD_SETTING` sets the default user's password instead: the value is its
+/// hash, or empty to remove it.
 fn set(ctx: &mut WriteCtx<'_>, name: &str, value: &[u8]) {
     if name != PASSWORD_SETTING {
         ctx.keyspace.set_metadata(name, Some(value));
@@ -94,7 +95,8 @@ pub(super) fn directory_remove(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) ->
     Ok(())
 }
 
-/// `\0table old new`: replaces the shard table if its text is `old`, and replies 1 if it was. An empty text means no table.
+/// `\0table old new`: replaces the shard table if its text is `old`, and replies 1 if it was. An empty text
+/// means no table.
 pub(super) fn shard_table(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let (old, new) = (ctx.arg(1), ctx.arg(2));
     let is_unchanged = ctx.keyspace.metadata().get(SHARD_TABLE_SETTING).map_or(&[][..], Vec::as_slice) == old
@@ -121,8 +123,9 @@ pub(super) fn fetch(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(),
     Ok(())
 }
 
-/// `\0drop-waiters node start term`: drops the blocked clients of this and earlier starts of a node. The leader of `term` proposes it. It
-/// is ignored in any other term, because a new leader has fresher information.
+/// `\0drop-waiters node start term`: drops the blocked clients of this and earlier starts of a node. The
+/// leader of `term` proposes it. It is ignored in any other term, because a new leader has fresher
+/// information.
 pub(super) fn drop_waiters(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let (node, start, term) = (number(ctx.arg(1))?, number(ctx.arg(2))?, number(ctx.arg(3))?);
     let is_valid = ctx.keyspace.term() == term;
@@ -130,8 +133,8 @@ pub(super) fn drop_waiters(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Res
     Ok(())
 }
 
-/// `\0capture queue prefix`: from now on, each change to a key with this prefix adds a job with the new value to the queue. An empty prefix
-/// ends the capture.
+/// `\0capture queue prefix`: from now on, each change to a key with this prefix adds a job with the new value
+/// to the queue. An empty prefix ends the capture.
 pub(super) fn capture(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let (db, key, pattern) = (ctx.db(), ctx.arg(1), ctx.arg(2));
     if pattern.is_empty() {
@@ -155,8 +158,9 @@ pub(super) fn append_change(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Re
     Ok(())
 }
 
-/// `\0call queue job due-ms [ONCE ...]`, in a workspace: executes the command of a job that its shard has postponed until `due-ms`. The
-/// optional arguments repeat that command, so that the workspace loads its ONCE session.
+/// `\0call queue job due-ms [ONCE ...]`, in a workspace: executes the command of a job that its shard has
+/// postponed until `due-ms`. The optional arguments repeat that command, so that the workspace loads its ONCE
+/// session.
 pub(super) fn call(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let (db, key, seed) = (ctx.db(), ctx.arg(1), ctx.random().next_u64());
     let (caller, which) = (ctx.keyspace.caller, (number(ctx.arg(2))?, number(ctx.arg(3))?));
@@ -166,7 +170,8 @@ pub(super) fn call(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     Ok(())
 }
 
-/// `\0called queue job [error | started "" | paused reason]`: records the progress of a job that `\0call` executes.
+/// `\0called queue job [error | started "" | paused reason]`: records the progress of a job that `\0call`
+/// executes.
 pub(super) fn called(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let (db, key, job, words) = (ctx.db(), ctx.arg(1), number(ctx.arg(2))?, &ctx.args[3..]);
     ctx.keyspace.record_call(db, key, job, words);
@@ -174,14 +179,16 @@ pub(super) fn called(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<()
     Ok(())
 }
 
-/// `\0evict key [key ...]`: evicts the keys that the leader chose when it ran short of memory. Replies with their number.
+/// `\0evict key [key ...]`: evicts the keys that the leader chose when it ran short of memory. Replies with
+/// their number.
 pub(super) fn evict(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let db = ctx.db();
     reply.count(ctx.args[1..].iter().filter(|key| ctx.keyspace.evict(db, key)).count());
     Ok(())
 }
 
-/// `\0reclaim`: frees expired keys. With DEBUG SET-ACTIVE-EXPIRE 0, it is proposed when a command has looked one up.
+/// `\0reclaim`: frees expired keys. With DEBUG SET-ACTIVE-EXPIRE 0, it is proposed when a command has looked
+/// one up.
 pub(super) fn reclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     ctx.keyspace.reclaim(RECLAIM_MAX);
     reply.ok();

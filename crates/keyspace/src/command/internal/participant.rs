@@ -1,4 +1,5 @@
-//! The writes of one participant in a cross-shard transaction: a sequence of steps, each a command line that this shard can execute alone.
+//! The writes of one participant in a cross-shard transaction: a sequence of steps, each a command line that
+//! this shard can execute alone.
 //!
 //! ```text
 //! steps  step, one after the other until the end

@@ -1,9 +1,11 @@
-//! The internal commands of pipelines over several logs (R130 to R134). They are a variant of [two-phase commit](super::two_phase_commit)
-//! that provides order instead of isolation.
+//! The internal commands of pipelines over several logs (R130 to R134). They are a variant of [two-phase
+//! commit](super::two_phase_commit) that provides order instead of isolation.
 //!
 //! 1. Prepare: each log stores its commands under a shared lock (`\0share`).
-//! 2. Commit: log 0 writes the commit record (`\0order`). Its position among the commit records is the order of execution in all logs.
-//! 3. Each other log runs its commands (`\0part`). The steps name the transaction and all earlier ones that the log may not have run yet.
+//! 2. Commit: log 0 writes the commit record (`\0order`). Its position among the commit records is the order
+//!    of execution in all logs.
+//! 3. Each other log runs its commands (`\0part`). The steps name the transaction and all earlier ones that
+//!    the log may not have run yet.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +24,12 @@ use crate::state::transactions::txn_locks::{CommitRecord, TxnId};
 
 type Outcome = Result<(), CommandError>;
 
-/// A pseudo-command among steps: run the prepared commands of this transaction. The step's token is its position in the commit order.
+/// A pseudo-command among steps: run the prepared commands of this transaction. The step's token is its
+/// position in the commit order.
 const RUN: &[u8] = b"\0run";
 
-/// Whether a command may be prepared under a shared lock: it uses only the keys that it names, and never blocks.
+/// Whether a command may be prepared under a shared lock: it uses only the keys that it names, and never
+/// blocks.
 #[must_use]
 pub fn may_share_locks(command: &Command, args: &[&[u8]]) -> bool {
     uses_only_its_keys(command, args) || command.has(Props::SHARES_LOCKS)
@@ -44,7 +48,8 @@ pub(crate) fn commit_order(mut steps: &[u8]) -> Vec<TxnId> {
     order.into_iter().map(|(_, tid)| tid).collect()
 }
 
-/// `\0share tid commands`: prepares a batch of commands under a shared lock. `UNFIT` means that no retry can succeed.
+/// `\0share tid commands`: prepares a batch of commands under a shared lock. `UNFIT` means that no retry can
+/// succeed.
 pub(crate) fn prepare(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (tid, payload) = (tid(ctx)?, ctx.arg(2));
     let keyspace = &mut *ctx.keyspace;
@@ -82,14 +87,15 @@ pub(crate) fn commit(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 }
 
 impl Keyspace {
-    /// Whether commands can be prepared at all. A capture would write to a key that the command does not name.
+    /// Whether commands can be prepared at all. A capture would write to a key that the command does not
+    /// name.
     #[must_use]
     pub fn grants_shared_locks(&self) -> bool {
         self.level().scales_out && self.capture_count() == 0
     }
 
-    /// The steps with which `log` runs a transaction that commits now. Its own step comes first, followed by those of the earlier
-    /// transactions that the log has not acknowledged (R130).
+    /// The steps with which `log` runs a transaction that commits now. Its own step comes first, followed by
+    /// those of the earlier transactions that the log has not acknowledged (R130).
     fn steps_in_order(&self, tid: TxnId, log: u64) -> Vec<u8> {
         let first_step =
             |record: &CommitRecord| run_step(&take_step(&mut &record.participants.get(&log)?[..]).ok()??);
@@ -104,7 +110,8 @@ impl Keyspace {
         steps
     }
 
-    /// Advances the log time to a commit time, and has apply run these transactions after the current command.
+    /// Advances the log time to a commit time, and has apply run these transactions after the current
+    /// command.
     pub(crate) fn schedule_prepared(&mut self, time_ms: u64, order: Vec<TxnId>) {
         self.execute_steps(TxnId::default(), time_ms, &[]);
         self.expire_members();

@@ -1,7 +1,8 @@
-//! The steps that bootstrap a shard and that migrate keys, with their cache leases, captures and ONCE sessions.
+//! The steps that bootstrap a shard and that migrate keys, with their cache leases, captures and ONCE
+//! sessions.
 //!
-//! Each change is one cross-shard transaction, which locks the slot map in shard 0 and the affected keys (R24, R46, R137). A shard
-//! therefore never has keys that it does not own (R45).
+//! Each change is one cross-shard transaction, which locks the slot map in shard 0 and the affected keys
+//! (R24, R46, R137). A shard therefore never has keys that it does not own (R45).
 
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
@@ -26,7 +27,8 @@ use crate::state::storage::table::Record;
 
 type Outcome = Result<(), CommandError>;
 
-/// The overhead counted per key: many small keys take longer to move than one large key of the same total size.
+/// The overhead counted per key: many small keys take longer to move than one large key of the same total
+/// size.
 const KEY_BYTES: usize = 256;
 /// A record has no space for larger versions.
 const VERSION_MAX: u64 = 1 << 47;
@@ -76,7 +78,8 @@ pub enum ChunkError {
 }
 
 impl Keyspace {
-    /// The steps that turn an empty keyspace into the last shard of `slot_map`, with all state that shards share (R23).
+    /// The steps that turn an empty keyspace into the last shard of `slot_map`, with all state that shards
+    /// share (R23).
     #[must_use]
     pub fn shard_bootstrap_steps(&self, slot_map: &SlotMap) -> Vec<u8> {
         let (mut steps, number) = (Vec::new(), (slot_map.count() - 1).to_string());
@@ -98,14 +101,16 @@ impl Keyspace {
             put(&mut steps, 0, &[b"\0indexes", &self.meta.indexes.encode()]);
         }
         steps.extend(slot_map.step());
-        // Captures come last. A shard ends a capture whose user it lacks, or whose missing stream it believes to own.
+        // Captures come last. A shard ends a capture whose user it lacks, or whose missing stream it believes
+        // to own.
         for (name, value) in captures {
             put(&mut steps, 0, &[b"\0directory.set", name.as_bytes(), value]);
         }
         steps
     }
 
-    /// The steps that give a shard the slot map and this shard's parameters, users and functions, after a log has lost entries (R145).
+    /// The steps that give a shard the slot map and this shard's parameters, users and functions, after a log
+    /// has lost entries (R145).
     #[must_use]
     pub fn resync_steps(&self, slot_map: &SlotMap) -> Vec<u8> {
         let (mut steps, mut line) = (Vec::new(), vec![b"\0resync".to_vec(), slot_map.to_string().into()]);
@@ -137,8 +142,9 @@ impl Keyspace {
         done.map(|done| leg.up_to(done)).ok_or(ChunkError::NoInventory)
     }
 
-    /// The next chunk of a migration leg from this shard to `to`, of about `bytes` bytes. Values larger than `value_max` are pinned,
-    /// because moving them would stall all clients (R47). The slots of the leg must be locked in both shards.
+    /// The next chunk of a migration leg from this shard to `to`, of about `bytes` bytes. Values larger than
+    /// `value_max` are pinned, because moving them would stall all clients (R47). The slots of the leg must
+    /// be locked in both shards.
     ///
     /// # Errors
     /// If nothing can move now.
@@ -226,8 +232,8 @@ impl Keyspace {
         MigrationChunk { slot_map, steps: [here, there] }
     }
 
-    /// Copies the ONCE sessions. A retry is routed to the current shard of its keys, and sessions do not record keys, so all results are
-    /// copied.
+    /// Copies the ONCE sessions. A retry is routed to the current shard of its keys, and sessions do not
+    /// record keys, so all results are copied.
     fn put_sessions(&self, to: &Self, steps: &mut Vec<u8>) {
         let is_new = to.slot_map().is_none_or(|slot_map| !slot_map.uses(to.shard()));
         self.meta.sessions.updates_for(&to.meta.sessions, is_new, |session, handed| match handed {
@@ -251,8 +257,8 @@ fn owner_at(ctx: &WriteCtx<'_>, at: usize) -> Result<Option<u64>, CommandError> 
     ctx.args.get(at).map(|owner| number(owner)).transpose()
 }
 
-/// `\0divide count founders`, in shard 0: announces that there will be `count` shards. Those not announced before are bootstrapped with
-/// `founders` as their voters.
+/// `\0divide count founders`, in shard 0: announces that there will be `count` shards. Those not announced
+/// before are bootstrapped with `founders` as their voters.
 pub(crate) fn announce_shards(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (count, founders) = (number(ctx.arg(1))?.min(SHARDS_MAX as u64), ctx.arg(2));
     let keyspace = &mut *ctx.keyspace;
@@ -268,7 +274,8 @@ pub(crate) fn announce_shards(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> 
     Ok(())
 }
 
-/// `\0division text [version]`: installs a slot map. `version` is given if keys arrive, and is the keyspace version of their source shard.
+/// `\0division text [version]`: installs a slot map. `version` is given if keys arrive, and is the keyspace
+/// version of their source shard.
 pub(crate) fn slot_map(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (text, version) = (ctx.arg(1), ctx.args.get(2).map(|version| number(version)).transpose()?);
     let slot_map = SlotMap::parse(text).ok_or(CommandError::SYNTAX)?;
@@ -289,8 +296,8 @@ pub(crate) fn slot_map(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
     Ok(())
 }
 
-/// `\0resync text users ...`: installs the cluster's slot map and users in a shard that may have lost changes of them, and removes the keys
-/// that have moved away.
+/// `\0resync text users ...`: installs the cluster's slot map and users in a shard that may have lost changes
+/// of them, and removes the keys that have moved away.
 pub(crate) fn resync(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let text = ctx.arg(1);
     let slot_map = SlotMap::parse(text).ok_or(CommandError::SYNTAX)?;

@@ -1,12 +1,14 @@
 //! The internal commands of two-phase commit for cross-shard transactions (R25 to R39).
 //!
 //! 1. Prepare: each participant locks the transaction's keys (`\0hold`).
-//! 2. Commit: the coordinator shard writes the commit record and applies its own writes (`\0verdict`). This is the commit point.
+//! 2. Commit: the coordinator shard writes the commit record and applies its own writes (`\0verdict`). This
+//!    is the commit point.
 //! 3. The other participants apply their writes and release their locks (`\0part`).
-//! 4. The coordinator shard keeps the commit record until all participants have committed and the gateway node knows the outcome
-//!    (`\0settled`).
+//! 4. The coordinator shard keeps the commit record until all participants have committed and the gateway
+//!    node knows the outcome (`\0settled`).
 //!
-//! A transaction in doubt is resolved at its coordinator shard, which aborts it unless it has committed (`\0void`).
+//! A transaction in doubt is resolved at its coordinator shard, which aborts it unless it has committed
+//! (`\0void`).
 
 use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
@@ -36,9 +38,10 @@ pub(crate) fn number(arg: &[u8]) -> Result<u64, CommandError> {
     parse_i64(arg).and_then(|n| u64::try_from(n).ok()).ok_or(CommandError::NOT_AN_INTEGER)
 }
 
-/// Prepare. `\0hold tid home age-ms watches (db key version existed)*watches [key ...]` locks all of these keys or none; without any key it
-/// locks the whole shard. `home` is the coordinator shard. `\0join tid home age-ms 0` locks only the state that all shards share.
-/// Since cluster version 7, `\0join tid home age-ms 0 first end` also locks a slot range.
+/// Prepare. `\0hold tid home age-ms watches (db key version existed)*watches [key ...]` locks all of these
+/// keys or none; without any key it locks the whole shard. `home` is the coordinator shard.
+/// `\0join tid home age-ms 0` locks only the state that all shards share. Since cluster version 7,
+/// `\0join tid home age-ms 0 first end` also locks a slot range.
 pub(crate) fn prepare(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (tid, home, age_ms) = (tid(ctx)?, number(ctx.arg(2))?, number(ctx.arg(3))?);
     let count = usize::try_from(number(ctx.arg(4))?).ok().and_then(|count| count.checked_mul(4));
@@ -79,8 +82,8 @@ pub(crate) fn prepare(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     Ok(())
 }
 
-/// `\0verdict tid time-ms steps [shard steps] ...`: commits the transaction at its coordinator shard, if it still holds its locks here.
-/// Otherwise writes an abort record.
+/// `\0verdict tid time-ms steps [shard steps] ...`: commits the transaction at its coordinator shard, if it
+/// still holds its locks here. Otherwise writes an abort record.
 pub(crate) fn commit(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (tid, time_ms, steps) = (tid(ctx)?, number(ctx.arg(2))?, ctx.arg(3));
     let (pairs, []) = ctx.args[4..].as_chunks::<2>() else { return Err(CommandError::SYNTAX) };
@@ -108,8 +111,8 @@ pub(crate) fn commit(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// `\0part tid time-ms steps`: commits at a participant other than the coordinator shard. Without steps it only releases the locks. Time 0
-/// means that the transaction did not commit and will be retried.
+/// `\0part tid time-ms steps`: commits at a participant other than the coordinator shard. Without steps it
+/// only releases the locks. Time 0 means that the transaction did not commit and will be retried.
 pub(crate) fn commit_participant(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (tid, time_ms, steps) = (tid(ctx)?, number(ctx.arg(2))?, ctx.arg(3));
     validate_steps(steps)?;
@@ -130,7 +133,8 @@ pub(crate) fn commit_participant(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
     Ok(())
 }
 
-/// `\0settled tid shard ...`: these participants have committed. `\0settled tid`: the gateway node knows the outcome.
+/// `\0settled tid shard ...`: these participants have committed. `\0settled tid`: the gateway node knows the
+/// outcome.
 pub(crate) fn acknowledge_commit(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let tid = tid(ctx)?;
     let shards = ctx.args[2..].iter().map(|shard| number(shard)).collect::<Result<Vec<_>, _>>()?;
@@ -140,7 +144,8 @@ pub(crate) fn acknowledge_commit(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) 
     Ok(())
 }
 
-/// `\0void tid`: aborts the transaction unless it has a commit record, and replies with the outcome. After an abort it can never commit.
+/// `\0void tid`: aborts the transaction unless it has a commit record, and replies with the outcome. After an
+/// abort it can never commit.
 pub(crate) fn abort(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let tid = tid(ctx)?;
     if ctx.keyspace.txn_locks.commit_records.contains_key(&tid) {
@@ -162,8 +167,8 @@ fn validate_steps(mut steps: &[u8]) -> Outcome {
 }
 
 impl Keyspace {
-    /// Executes steps at the transaction's time, within the current command. They were admitted before the commit, so nothing rejects them
-    /// now (R28).
+    /// Executes steps at the transaction's time, within the current command. They were admitted before the
+    /// commit, so nothing rejects them now (R28).
     pub(crate) fn execute_steps(&mut self, tid: TxnId, time_ms: u64, steps: &[u8]) {
         let log_ms = self.meta.time_ms.max(time_ms);
         self.date_changes(

@@ -1,7 +1,9 @@
-//! Charges every command for its work and its memory, according to the [`Cost`](crate::command::Cost) in its record (R217).
+//! Charges every command for its work and its memory, according to the [`Cost`](crate::command::Cost) in its
+//! record (R217).
 //!
-//! In a log entry the charges add up in the [budget](crate::state::requests::budget) of the request. A read outside the log is only compared with the
-//! limits. Either way the reply carries the work, so that a script or a transaction can add it up.
+//! In a log entry the charges add up in the [budget](crate::state::requests::budget) of the request. A read
+//! outside the log is only compared with the limits. Either way the reply carries the work, so that a script
+//! or a transaction can add it up.
 
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
@@ -68,7 +70,8 @@ impl Keyspace {
         if may_search_compact(command) {
             charge.steps += compact_search_steps(&Inputs { keyspace: self, command, db, args });
         }
-        // An internal command repeats a decision that is already made. So may ONCE, and the command that it wraps is charged itself.
+        // An internal command repeats a decision that is already made. So may ONCE, and the command that it
+        // wraps is charged itself.
         self.charge(charge, || command.flags.contains(Flags::INTERNAL) || command.nested == Nested::Once)?;
         if matches!(command.cost.kind, CostKind::Estimated(_)) {
             self.budget.note_built(charge.stored - command.cost.of_arguments(args).stored);

@@ -38,13 +38,15 @@ pub struct ReadCtx<'a> {
     user: u64,
     seed: u64,
     now_ms: u64,
-    /// The read is for a client of this node, outside of any log entry, so the reply may include node-local data.
+    /// The read is for a client of this node, outside of any log entry, so the reply may include node-local
+    /// data.
     is_node_local: bool,
     /// No log entry executes it, so the limits are those of this node.
     is_outside_log: bool,
     /// A script outside the log has called the command.
     is_in_script: bool,
-    /// The latest expiry time up to `now_ms` that the reply depends on and that the log time has not reached; 0 if none.
+    /// The latest expiry time up to `now_ms` that the reply depends on and that the log time has not reached;
+    /// 0 if none.
     needs_ms: Cell<u64>,
     /// The limit that the read has exceeded.
     pub(crate) exceeded: Cell<Option<Exceeded>>,
@@ -52,8 +54,8 @@ pub struct ReadCtx<'a> {
     lookups: LookupStats,
 }
 
-/// The context of a write command. Changes take effect at once, so a handler must validate its arguments and the types of values first: a
-/// command that returns an error must have changed nothing.
+/// The context of a write command. Changes take effect at once, so a handler must validate its arguments and
+/// the types of values first: a command that returns an error must have changed nothing.
 pub struct WriteCtx<'a> {
     /// The command's name and its arguments.
     pub args: &'a [&'a [u8]],
@@ -105,7 +107,8 @@ impl LookupStats {
     }
 }
 
-/// Refuses a command line that is too large to be kept while it blocks. A handler that writes before it blocks calls this first.
+/// Refuses a command line that is too large to be kept while it blocks. A handler that writes before it
+/// blocks calls this first.
 pub(crate) fn check_blocking_size(args: &[&[u8]]) -> Result<(), CommandError> {
     const TOO_LARGE: CommandError =
         CommandError::fixed("ERR a command that waits may have at most 1 MiB of arguments");
@@ -129,7 +132,8 @@ macro_rules! get_type {
 /// Defines a typed mutable getter.
 macro_rules! modify_type {
     ($modify:ident, $get:ident, $as_mut:ident, $type:ty, $what:literal) => {
-        #[doc = concat!("The ", $what, " that a key holds, to be changed in place. An error changes nothing.")]
+        #[doc = concat!("The ", $what, " that a key holds, to be changed in place. An error changes \
+             nothing.")]
         ///
         /// # Errors
         /// WRONGTYPE.
@@ -296,8 +300,8 @@ impl<'a> ReadCtx<'a> {
         self.is_node_local
     }
 
-    /// The time of the reply in Unix milliseconds: the log time inside an entry, otherwise the clock of the replying node, which advances
-    /// even without writes. Never earlier than the log time.
+    /// The time of the reply in Unix milliseconds: the log time inside an entry, otherwise the clock of the
+    /// replying node, which advances even without writes. Never earlier than the log time.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         self.now_ms.max(self.time_ms())
@@ -400,18 +404,21 @@ impl<'a> WriteCtx<'a> {
         self.keyspace.budget.limits()
     }
 
-    /// Counts a key in INFO's `keyspace_hits` or `keyspace_misses`. Call it if the reply shows the key's value or absence.
+    /// Counts a key in INFO's `keyspace_hits` or `keyspace_misses`. Call it if the reply shows the key's
+    /// value or absence.
     pub fn count_as_read(&self, key: &[u8]) {
         self.lookups.record(key, self.exists(key));
     }
 
-    /// The value of a key, to be changed in place. This always counts as a change, so check with [`WriteCtx::get`] first.
+    /// The value of a key, to be changed in place. This always counts as a change, so check with
+    /// [`WriteCtx::get`] first.
     pub fn modify(&mut self, key: &[u8]) -> Option<&mut Value> {
         let hash = self.hash(key);
         self.keyspace.modify(self.db, hash, key)
     }
 
-    /// Like [`Self::modify_string`], for a string that may grow, and otherwise changes only within these byte ranges.
+    /// Like [`Self::modify_string`], for a string that may grow, and otherwise changes only within these byte
+    /// ranges.
     pub(crate) fn edit_string(
         &mut self,
         key: &[u8],
@@ -433,7 +440,8 @@ impl<'a> WriteCtx<'a> {
     modify_type!(modify_queue, get_queue, as_queue_mut, Queue, "work queue");
     modify_type!(modify_json, get_json, as_json_mut, Document, "JSON document");
 
-    /// The stream at a key, if there is one, for changing its consumer groups. This does not count as a change for WATCH.
+    /// The stream at a key, if there is one, for changing its consumer groups. This does not count as a
+    /// change for WATCH.
     pub(crate) fn modify_groups(&mut self, key: &[u8]) -> Option<&mut Stream> {
         let hash = self.hash(key);
         self.keyspace.modify_groups(self.db, hash, key, false)
@@ -502,7 +510,8 @@ impl<'a> WriteCtx<'a> {
         is_gone
     }
 
-    /// Deletes a key whose value has lost its last element: no empty value is ever stored, apart from streams.
+    /// Deletes a key whose value has lost its last element: no empty value is ever stored, apart from
+    /// streams.
     pub fn delete_if_empty(&mut self, key: &[u8]) -> bool {
         self.get(key).is_some_and(Value::is_empty) && self.delete(key)
     }
@@ -517,8 +526,8 @@ impl<'a> WriteCtx<'a> {
         self.may_block = may_block;
     }
 
-    /// Blocks the command on its keys (R17). It is executed again whenever one of them is ready. The command must have written nothing, and
-    /// [`WriteCtx::may_block`] must be true.
+    /// Blocks the command on its keys (R17). It is executed again whenever one of them is ready. The command
+    /// must have written nothing, and [`WriteCtx::may_block`] must be true.
     ///
     /// # Errors
     /// If its arguments are too large to be kept.

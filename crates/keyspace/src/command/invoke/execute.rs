@@ -19,8 +19,8 @@ use crate::state::storage::database::Database;
 pub enum ReadOutcome {
     /// The reply is written.
     Done,
-    /// Nothing is written: the reply depends on whether a key with this expiry time (Unix milliseconds) still exists. Commit an entry with
-    /// that time or a later one, then read again (R2).
+    /// Nothing is written: the reply depends on whether a key with this expiry time (Unix milliseconds) still
+    /// exists. Commit an entry with that time or a later one, then read again (R2).
     NeedsTime(u64),
 }
 
@@ -51,8 +51,8 @@ pub(crate) fn reject(
 impl Keyspace {
     /// Executes a read-only command on the state after the last applied entry.
     ///
-    /// `now_ms` is the leader's clock, or [`Keyspace::time_ms`] for a read that evaluates expiry at the applied log time. The reply may be
-    /// an error, for example if the command is not read-only.
+    /// `now_ms` is the leader's clock, or [`Keyspace::time_ms`] for a read that evaluates expiry at the
+    /// applied log time. The reply may be an error, for example if the command is not read-only.
     pub fn read(
         &self,
         db: usize,
@@ -92,8 +92,8 @@ impl Keyspace {
         }
     }
 
-    /// Like [`Self::read_as_user`] at the log time, for a READONLY connection. It also reads this region's copy of keys that are homed in
-    /// another one.
+    /// Like [`Self::read_as_user`] at the log time, for a READONLY connection. It also reads this region's
+    /// copy of keys that are homed in another one.
     pub fn read_local_copy(&self, user: u64, db: usize, args: &[&[u8]], seed: u64, reply: &mut Reply<'_>) {
         let is_admitted =
             |command: &&'static Command| self.admit_anywhere(user, Route::Direct, command, args).is_ok();
@@ -116,7 +116,8 @@ impl Keyspace {
                 .is_ok_and(|command| users.may_read_all_keys(user, command, args, self.level()))
     }
 
-    /// Checks admission for the user with this id. If the command may not run, writes the error and returns true.
+    /// Checks admission for the user with this id. If the command may not run, writes the error and returns
+    /// true.
     fn reject_unless_admitted(
         &self,
         user: u64,
@@ -176,8 +177,8 @@ impl Keyspace {
         ReadOutcome::Done
     }
 
-    /// Executes a command of a log entry that may not block: one of a transaction or a script. Returns how long every replica must sleep,
-    /// in milliseconds.
+    /// Executes a command of a log entry that may not block: one of a transaction or a script. Returns how
+    /// long every replica must sleep, in milliseconds.
     pub(crate) fn execute(&mut self, db: usize, args: &[&[u8]], seed: u64, reply: &mut Reply<'_>) -> u64 {
         self.execute_as_step(db, args, seed, false, reply).sleep_ms
     }
@@ -193,8 +194,8 @@ impl Keyspace {
         self.execute_as_step(db, args, seed, true, reply)
     }
 
-    /// The command of a write for which no check or hook around [`Self::execute_plain`] has anything to do. One branch covers all features
-    /// that are not in use.
+    /// The command of a write for which no check or hook around [`Self::execute_plain`] has anything to do.
+    /// One branch covers all features that are not in use.
     #[inline]
     pub(crate) fn plain_write(&self, user: u64, db: usize, args: &[&[u8]]) -> Option<&'static Command> {
         let has_feature = self.memory_short
@@ -301,7 +302,8 @@ impl Keyspace {
             && command.flags.contains(Flags::READONLY)
             && !is_script()
         {
-            // A workspace does not have the shards' change counters, so every change from now on causes an invalidation.
+            // A workspace does not have the shards' change counters, so every change from now on causes an
+            // invalidation.
             let at = if self.access_set.is_some() { 0 } else { self.events.changes() };
             if self.interest().keys {
                 self.track_expired(db, command, args, meter);
@@ -310,8 +312,8 @@ impl Keyspace {
         }
     }
 
-    /// Reports keys that have expired but are not reclaimed yet. Reclaiming is incremental and skips locked keys, and a client must get the
-    /// invalidation before it sees the key missing.
+    /// Reports keys that have expired but are not reclaimed yet. Reclaiming is incremental and skips locked
+    /// keys, and a client must get the invalidation before it sees the key missing.
     #[cold]
     fn track_expired(&self, db: usize, command: &Command, args: &[&[u8]], meter: &dyn Meter) {
         let is_behind = |database: &Database| database.first_expiry_ms() <= self.time_ms();

@@ -1,4 +1,5 @@
-//! Runs a command on a value that is in no keyspace. The result must depend only on the value and the arguments.
+//! Runs a command on a value that is in no keyspace. The result must depend only on the value and the
+//! arguments.
 
 use quorate_data::value::Value;
 use quorate_resp::Protocol;

@@ -1,7 +1,9 @@
-//! Hooks through which a node observes the commands of its own clients: statistics, latency, MONITOR, the ACL log and client tracking.
+//! Hooks through which a node observes the commands of its own clients: statistics, latency, MONITOR, the ACL
+//! log and client tracking.
 //!
-//! Information flows one way: neither the state nor a reply can depend on it (R11), and no clock is read here. A reply carries the meter of
-//! the client that waits for it. On a replica without that client it has none.
+//! Information flows one way: neither the state nor a reply can depend on it (R11), and no clock is read
+//! here. A reply carries the meter of the client that waits for it. On a replica without that client it has
+//! none.
 
 use crate::command::Command;
 use crate::command::permissions::Denial;
@@ -16,8 +18,9 @@ pub trait Meter {
         let _ = (db, command, args);
     }
 
-    /// A command has read keys, or is about to, for the client that gets the reply, directly or in its transaction or script. `at` is the
-    /// total number of key changes before the read: see [`KeyspaceEvent::Changed`](crate::KeyspaceEvent::Changed).
+    /// A command has read keys, or is about to, for the client that gets the reply, directly or in its
+    /// transaction or script. `at` is the total number of key changes before the read: see
+    /// [`KeyspaceEvent::Changed`](crate::KeyspaceEvent::Changed).
     fn reads(&self, command: &'static Command, args: &[&[u8]], at: u64) {
         let _ = (command, args, at);
     }
@@ -27,7 +30,8 @@ pub trait Meter {
         let _ = key;
     }
 
-    /// A command has looked up keys. Returns true if the meter counts them itself, and adds them to the keyspace's counters later.
+    /// A command has looked up keys. Returns true if the meter counts them itself, and adds them to the
+    /// keyspace's counters later.
     fn takes_lookups(&self, hits: u64, misses: u64) -> bool {
         let _ = (hits, misses);
         false
@@ -38,7 +42,8 @@ pub trait Meter {
         let _ = (denial, context);
     }
 
-    /// A command was rejected with this error before it ran. `command` is `None` if a script called an unknown command.
+    /// A command was rejected with this error before it ran. `command` is `None` if a script called an
+    /// unknown command.
     fn rejected(&self, command: Option<&'static Command>, context: CallContext, error: &str) {
         let _ = (command, context, error);
     }

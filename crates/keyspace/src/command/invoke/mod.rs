@@ -1,4 +1,5 @@
-//! Calls the handler of a command: with its charge, its context, panic containment, and the hooks that record changes. No other module calls one.
+//! Calls the handler of a command: with its charge, its context, panic containment, and the hooks that record
+//! changes. No other module calls one.
 //!
 //! | module | contents |
 //! |---|---|
@@ -42,13 +43,14 @@ pub(super) struct Call<'a> {
     pub(super) source: Source<'a>,
 }
 
-/// Where a command comes from. Each caller flushes captures itself, because their timing is replicated behaviour.
+/// Where a command comes from. Each caller flushes captures itself, because their timing is replicated
+/// behaviour.
 #[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
     /// A log entry or a job. A write has its own command boundary.
     Entry { may_block: bool },
-    /// A script, or the commit of a cross-shard transaction. A write is within the boundary of that command. Hits and misses are
-    /// added to these.
+    /// A script, or the commit of a cross-shard transaction. A write is within the boundary of that command.
+    /// Hits and misses are added to these.
     Command(&'a LookupStats),
 }
 
@@ -184,7 +186,8 @@ impl Keyspace {
 }
 
 impl ReadCtx<'_> {
-    /// Executes a read outside the log. If the reply depends on an expiry time that the log has not reached, it writes nothing and returns that time.
+    /// Executes a read outside the log. If the reply depends on an expiry time that the log has not reached,
+    /// it writes nothing and returns that time.
     #[inline(always)]
     pub(crate) fn invoke(&self, command: &Command, reply: &mut Reply<'_>) -> Option<u64> {
         match self.check_limits(command, reply) {
@@ -242,8 +245,8 @@ impl ReadCtx<'_> {
 }
 
 impl WriteCtx<'_> {
-    /// Executes part of the current command as a single-key write that cannot fail. A handler that uses this must make all its changes this
-    /// way: if its keys are in several shards, these lines become its steps.
+    /// Executes part of the current command as a single-key write that cannot fail. A handler that uses this
+    /// must make all its changes this way: if its keys are in several shards, these lines become its steps.
     pub(in crate::command) fn run_part(&mut self, line: &[&[u8]]) {
         let Some(Handler::Write(handler)) = lookup(line[0]).map(|command| command.handler) else {
             unreachable!("a part of a command must be a write command")
@@ -299,7 +302,8 @@ impl WriteCtx<'_> {
         result
     }
 
-    /// Records the effects of a command for Redis replicas, lost writes and other regions, and its author for the history.
+    /// Records the effects of a command for Redis replicas, lost writes and other regions, and its author for
+    /// the history.
     fn call_recorded(
         &mut self,
         command: &'static Command,

@@ -1,8 +1,9 @@
 //! A panic in one command fails that command, not the process.
 //!
-//! Every replica executes the same command on the same state, so a panic that crashed one process would crash all of them, and again at
-//! each restart. Instead the panic is caught where the command was called. Every replica stops the command at the same point, keeps what it
-//! had written, and returns the same error. Builds with debug assertions do not catch it, so that tests fail.
+//! Every replica executes the same command on the same state, so a panic that crashed one process would crash
+//! all of them, and again at each restart. Instead the panic is caught where the command was called. Every
+//! replica stops the command at the same point, keeps what it had written, and returns the same error. Builds
+//! with debug assertions do not catch it, so that tests fail.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -17,7 +18,8 @@ use crate::state::snapshots::contents::{put_whole, take_whole};
 
 /// The reply to a command that has panicked.
 pub const INTERNAL_ERROR: CommandError = CommandError::fixed(
-    "ERR internal error: the command was stopped, and may have been partly applied. The server's log has the details",
+    "ERR internal error: the command was stopped, and may have been partly applied. The server's log has the \
+     details",
 );
 
 thread_local! {
@@ -66,8 +68,8 @@ pub(crate) fn panic_if_injected(argument: &[u8]) {
 }
 
 impl Keyspace {
-    /// Checks the keys of a command that has panicked. A value that a snapshot could not restore is removed: it would stop every replica
-    /// at its next start.
+    /// Checks the keys of a command that has panicked. A value that a snapshot could not restore is removed:
+    /// it would stop every replica at its next start.
     #[cold]
     pub(crate) fn repair_after_panic(&mut self, db: usize, args: &[&[u8]]) {
         self.abort_speculation();
@@ -87,8 +89,8 @@ impl Keyspace {
         }
     }
 
-    /// Runs work that an entry does before its commands, such as expiry. After a panic the entry goes on without the rest of that work, so
-    /// that an operator can still delete the key that causes it.
+    /// Runs work that an entry does before its commands, such as expiry. After a panic the entry goes on
+    /// without the rest of that work, so that an operator can still delete the key that causes it.
     #[inline]
     pub(crate) fn contain_housekeeping(&mut self, work: impl FnOnce(&mut Self)) {
         if contain(|| work(self)).is_none() {

@@ -1,5 +1,6 @@
-//! Searches in transactions and scripts. The indexes are outside this crate, and differ between nodes while they are built. So a search
-//! runs only in a workspace to which the node has passed a [`Searcher`], and apply refuses it.
+//! Searches in transactions and scripts. The indexes are outside this crate, and differ between nodes while
+//! they are built. So a search runs only in a workspace to which the node has passed a [`Searcher`], and
+//! apply refuses it.
 
 use quorate_data::error::CommandError;
 use quorate_resp::Protocol;

@@ -1,4 +1,5 @@
-//! Which commands may run speculatively: those whose result depends only on the keys that they name, and that change nothing else.
+//! Which commands may run speculatively: those whose result depends only on the keys that they name, and that
+//! change nothing else.
 
 use quorate_inject::{Bug, is_injected};
 
@@ -16,7 +17,8 @@ pub(crate) fn uses_only_its_keys(command: &Command, args: &[&[u8]]) -> bool {
 }
 
 impl Keyspace {
-    /// Checks a command that a speculative script calls. Returns false, and aborts, unless it uses only keys of the script's task (R124).
+    /// Checks a command that a speculative script calls. Returns false, and aborts, unless it uses only keys
+    /// of the script's task (R124).
     #[cold]
     pub(crate) fn admit_speculative_call(&mut self, command: &Command, db: usize, args: &[&[u8]]) -> bool {
         let (Some(set), rules) = (&mut self.write_set, &self.settings.rules) else { return true };

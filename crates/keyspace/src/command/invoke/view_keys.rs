@@ -1,4 +1,5 @@
-//! Loads the keys of a read view into a workspace just before each command needs them, so that a script or a transaction runs only once.
+//! Loads the keys of a read view into a workspace just before each command needs them, so that a script or a
+//! transaction runs only once.
 
 use std::cell::{Cell, OnceCell};
 
@@ -66,7 +67,8 @@ pub(crate) fn has_undeclared_keys(command: &Command) -> bool {
 }
 
 impl Keyspace {
-    /// Whether this is a workspace whose run will be discarded. One with a source loads each key when it is needed, and runs once.
+    /// Whether this is a workspace whose run will be discarded. One with a source loads each key when it is
+    /// needed, and runs once.
     pub(crate) fn is_guessing(&self) -> bool {
         self.access_set.as_ref().is_some_and(|set| !SOURCE.is_set() && set.is_guessing())
     }
@@ -107,7 +109,8 @@ impl Source<'_> {
         if !positions.is_empty() && !has_undeclared_keys(command) {
             return Ok(());
         }
-        // A trial shows which keys the command looks up. SORT needs the most: one for BY, one for GET, and one that finds nothing new.
+        // A trial shows which keys the command looks up. SORT needs the most: one for BY, one for GET, and
+        // one that finds nothing new.
         loop {
             if !matches!(command.handler, Handler::Connection(_)) {
                 ReadCtx::new(into, db, args, into.time_ms(), seed).dry_run(command, &mut Reply::discard());

@@ -41,8 +41,8 @@ impl Options {
     }
 }
 
-/// `GETLEASE key ms [STALE ms] [BLOCK ms]`: replies with the value, a token, and whether the value is stale. If the value is missing or
-/// stale, only one client gets a token.
+/// `GETLEASE key ms [STALE ms] [BLOCK ms]`: replies with the value, a token, and whether the value is stale.
+/// If the value is missing or stale, only one client gets a token.
 pub(crate) fn getlease(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
     let ms = parse_duration(ctx.arg(2), 1)?;
@@ -92,8 +92,8 @@ pub(crate) fn getlease(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
     Ok(())
 }
 
-/// `RELEASE key token [DELAY ms]` for a cache lease. It wakes blocked clients. With DELAY, no new lease is granted for that long. Returns
-/// false if the token is not that of the key's lease.
+/// `RELEASE key token [DELAY ms]` for a cache lease. It wakes blocked clients. With DELAY, no new lease is
+/// granted for that long. Returns false if the token is not that of the key's lease.
 pub(crate) fn release(ctx: &mut WriteCtx<'_>) -> Result<bool, CommandError> {
     let (db, key) = (ctx.db(), ctx.arg(1));
     if !ctx.keyspace.holds_lease(db, key, ctx.arg(2)) {
@@ -119,7 +119,8 @@ fn token_of_set<'a>(args: &[&'a [u8]]) -> Option<&'a [u8]> {
     args.get(at + 4).copied()
 }
 
-/// Whether a command takes, extends, releases or uses a cache lease. Such a command writes nothing that the cache's source lacks.
+/// Whether a command takes, extends, releases or uses a cache lease. Such a command writes nothing that the
+/// cache's source lacks.
 pub(crate) fn is_lease_command(command: &Command, args: &[&[u8]]) -> bool {
     command.has(Props::LEASE) || command.has(Props::FILLS_LEASE) && token_of_set(args).is_some()
 }
@@ -138,7 +139,8 @@ impl Keyspace {
         }
     }
 
-    /// Ends the leases that their owners could no longer take: the user is deleted or disabled, or has lost the permission.
+    /// Ends the leases that their owners could no longer take: the user is deleted or disabled, or has lost
+    /// the permission.
     pub(crate) fn end_forbidden_leases(&mut self) {
         let (users, leases) = (&self.meta.users, &self.meta.leases);
         let is_free =

@@ -1,7 +1,7 @@
 //! Idempotent retries: ONCE.
 //!
-//! A client numbers its commands within a ONCE session. If it resends a command whose reply was lost, it gets the recorded reply, and the
-//! command is not executed again.
+//! A client numbers its commands within a ONCE session. If it resends a command whose reply was lost, it gets
+//! the recorded reply, and the command is not executed again.
 
 use quorate_data::error::CommandError;
 use quorate_data::level::Behaviour;
@@ -22,7 +22,8 @@ use crate::state::patterns::blocked_clients::{BlockRequest, UnblockReason};
 use crate::state::patterns::once_sessions::{Forgotten, OnceResult, REPLY_BYTES_MAX};
 
 const FORGOTTEN: CommandError = CommandError::fixed(
-    "FORGOTTEN this session, or this number, is not known any more: whether the command was carried out is unknown",
+    "FORGOTTEN this session, or this number, is not known any more: whether the command was carried out is \
+     unknown",
 );
 const OTHER_COMMAND: CommandError =
     CommandError::fixed("ERR this number was used for another command, or by another user");
@@ -71,7 +72,8 @@ pub(crate) fn inner_may_block(args: &[&[u8]]) -> bool {
             .is_ok_and(|command| command.nested != Nested::Once && command.may_block(line))
 }
 
-/// `ONCE` creates a session. `ONCE session n command [arg ...]` executes the command the first time, and returns the same reply every time.
+/// `ONCE` creates a session. `ONCE session n command [arg ...]` executes the command the first time, and
+/// returns the same reply every time.
 pub(crate) fn once(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let (session, n, line) = match ctx.args {
         [_] => {
@@ -172,7 +174,8 @@ pub(crate) fn request_hash(hash: u64, line: &[&[u8]]) -> u64 {
 }
 
 impl Keyspace {
-    /// The owner of a session or a cache lease that the current command creates. Before cluster version 7 they have none.
+    /// The owner of a session or a cache lease that the current command creates. Before cluster version 7
+    /// they have none.
     pub(crate) fn new_owner(&self) -> Option<u64> {
         Some(self.caller).filter(|user| *user != NODE_USER && self.level().owns_sessions)
     }
@@ -197,8 +200,8 @@ impl Keyspace {
         if is_foreign && !is_injected(Bug::SessionOfAnyUser) { Err(OTHER_USER) } else { Ok(()) }
     }
 
-    /// Calls `run` and records its reply, or replays the recorded reply of a retried request. `run` returns false if the command blocked
-    /// and has no reply yet.
+    /// Calls `run` and records its reply, or replays the recorded reply of a retried request. `run` returns
+    /// false if the command blocked and has no reply yet.
     pub(crate) fn execute_once(
         &mut self,
         number: RequestId,
@@ -257,8 +260,8 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Writes a recorded reply, and returns whether it is an error. Before cluster version 7 it is converted through RESP3 values, which
-    /// gives RESP2 clients the wrong shape for pairs and for stream reads.
+    /// Writes a recorded reply, and returns whether it is an error. Before cluster version 7 it is converted
+    /// through RESP3 values, which gives RESP2 clients the wrong shape for pairs and for stream reads.
     fn replay_reply(&self, recorded: &[u8], reply: &mut Reply<'_>) -> bool {
         if self.level().checks_nested_commands && !recorded.starts_with(b"-") {
             reply.replay(recorded);
@@ -271,7 +274,8 @@ impl Keyspace {
     }
 }
 
-/// Before cluster version 8: every replica builds the reply, because the digest covers its bytes. `None` if it is too large, and was answered.
+/// Before cluster version 8: every replica builds the reply, because the digest covers its bytes. `None` if
+/// it is too large, and was answered.
 fn record_whole(
     level: &Behaviour,
     reply: &mut Reply<'_>,

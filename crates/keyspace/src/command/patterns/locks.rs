@@ -1,8 +1,8 @@
 //! Distributed locks with fencing tokens: LOCK, EXTEND and RELEASE.
 //!
-//! LOCK returns a fencing token, a number greater than every token issued before. A command that presents a token is executed only while
-//! that token is valid. In a transaction, tokens are checked before the first command runs. Job claims and cache leases use the same
-//! tokens, and EXTEND and RELEASE accept those too.
+//! LOCK returns a fencing token, a number greater than every token issued before. A command that presents a
+//! token is executed only while that token is valid. In a transaction, tokens are checked before the first
+//! command runs. Job claims and cache leases use the same tokens, and EXTEND and RELEASE accept those too.
 
 use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
@@ -22,7 +22,8 @@ use crate::state::patterns::cache_leases::CacheLease;
 
 type Outcome = Result<(), CommandError>;
 
-/// The longest time for which a lock, a cache lease or a job can be held without being extended, in milliseconds.
+/// The longest time for which a lock, a cache lease or a job can be held without being extended, in
+/// milliseconds.
 const HOLD_MS_MAX: i64 = 24 * 3600 * 1000;
 const BAD_DURATION: CommandError =
     CommandError::fixed("ERR a lock, a lease or a job is held from 1 to 86400000 milliseconds");
@@ -126,8 +127,8 @@ pub(crate) fn check_copy(value: Option<&Value>) -> Outcome {
 }
 
 impl Keyspace {
-    /// Issues a fencing token greater than all earlier ones. Tokens follow the log time, so they keep growing after keys are deleted,
-    /// clocks change or a backup is restored.
+    /// Issues a fencing token greater than all earlier ones. Tokens follow the log time, so they keep growing
+    /// after keys are deleted, clocks change or a backup is restored.
     pub(crate) fn next_fencing_token(&mut self) -> u64 {
         if is_injected(Bug::FencingTokensReset) {
             return (1 << 40) + self.databases[0].table.len() as u64;
@@ -137,7 +138,8 @@ impl Keyspace {
         token
     }
 
-    /// Whether a command of a transaction names an invalid fencing token, or a position that its subscriber has left.
+    /// Whether a command of a transaction names an invalid fencing token, or a position that its subscriber
+    /// has left.
     pub(crate) fn lacks_claim_for(&mut self, db: usize, command: &Command, args: &[&[u8]]) -> bool {
         if command.effects.change == Change::AdvanceGroup {
             let [_, _, key, ..] = args else { return false };

@@ -96,8 +96,8 @@ impl Denied {
             }
         };
         CommandError::new(format!(
-            "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This \
-             command is no longer allowed for the following reason: {why}"
+            "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. \
+             This command is no longer allowed for the following reason: {why}"
         ))
     }
 
@@ -225,7 +225,8 @@ impl Keyspace {
 }
 
 impl User {
-    /// Checks that one selector allows both the command and reading every possible key of the index, and with `writes` also writing it.
+    /// Checks that one selector allows both the command and reading every possible key of the index, and with
+    /// `writes` also writing it.
     ///
     /// # Errors
     /// The reason for the denial. For a key, its object is the name of the index.
@@ -304,8 +305,8 @@ impl Selector {
     }
 }
 
-/// The indexes and flags of the keys of a command line. Keys that cannot be found in a malformed line are skipped: the command rejects that
-/// line itself.
+/// The indexes and flags of the keys of a command line. Keys that cannot be found in a malformed line are
+/// skipped: the command rejects that line itself.
 fn keys_of(command: &Command, args: &[&[u8]], level: &'static Behaviour) -> SmallVec<(usize, KeyFlags), 4> {
     let by_arguments = flags_by_arguments(command, args, level);
     let mut found = SmallVec::new();

@@ -16,7 +16,8 @@ impl Commands {
             .is_some_and(|number| self.allowed.has(number, args.get(1).copied().unwrap_or_default()))
     }
 
-    /// Applies a rule: `+` or `-`, followed by a command, a subcommand, a command with its first argument, or a category.
+    /// Applies a rule: `+` or `-`, followed by a command, a subcommand, a command with its first argument, or
+    /// a category.
     pub(super) fn change(&mut self, rule: &[u8]) -> Result<(), RuleProblem> {
         let rule = std::str::from_utf8(rule).map_err(|_| RuleProblem::Unknown)?.to_ascii_lowercase();
         let (sign, what) = rule.split_at(1);
@@ -32,7 +33,8 @@ impl Commands {
         Ok(())
     }
 
-    /// Drops the rules that a new rule about `what` supersedes: those about the same name or one of its subcommands.
+    /// Drops the rules that a new rule about `what` supersedes: those about the same name or one of its
+    /// subcommands.
     fn drop_superseded(&mut self, what: &str) {
         self.rules.retain(|rule| {
             let rest = rule[1..].strip_prefix(what);
@@ -60,7 +62,8 @@ fn validate_name(allows: bool, what: &str) -> Result<(), RuleProblem> {
     }
 }
 
-/// Whether a rule names a command or category of a later cluster version. Older binaries reject such a rule, so all nodes must.
+/// Whether a rule names a command or category of a later cluster version. Older binaries reject such a rule,
+/// so all nodes must.
 pub(super) fn needs_later_level(rule: &[u8], level: u16) -> bool {
     let rule = rule.trim_ascii_start().strip_prefix(b"(").unwrap_or(rule).to_ascii_lowercase();
     let is_unknown = |word: &[u8]| is_later(word, level.max(ALWAYS_KNOWN_LEVEL));
@@ -147,13 +150,14 @@ pub(crate) fn categories(
     listed.filter(move |command| command.all_categories().contains(category))
 }
 
-/// Numbers the commands and subcommands of the table, followed by those that only sessions know. The numbers are valid only within
-/// this binary.
+/// Numbers the commands and subcommands of the table, followed by those that only sessions know. The numbers
+/// are valid only within this binary.
 struct Numbers {
     commands: Vec<&'static Command>,
     /// How many of them are in the table.
     listed: usize,
-    /// Pairs of a record's address and its number, sorted for fast lookup. The subcommands of DEBUG have the number of DEBUG.
+    /// Pairs of a record's address and its number, sorted for fast lookup. The subcommands of DEBUG have the
+    /// number of DEBUG.
     by_address: Vec<(usize, usize)>,
 }
 

@@ -1,5 +1,5 @@
-//! ACL permissions: the meaning of rules, and checking command lines against them. The users themselves are part of the
-//! [state](crate::state::catalog::users).
+//! ACL permissions: the meaning of rules, and checking command lines against them. The users themselves are
+//! part of the [state](crate::state::catalog::users).
 //!
 //! | module | contents |
 //! |---|---|
@@ -35,8 +35,9 @@ const RULES_TOO_LARGE: CommandError =
     CommandError::fixed("ERR the rules of all users together may have at most 64 MiB");
 
 impl Acl {
-    /// Creates or changes a user by the rules of `ACL SETUSER`, whose passwords are already hashed. `all_channels` is whether a new user
-    /// may use all channels. Returns whether anything changed; after an error nothing has.
+    /// Creates or changes a user by the rules of `ACL SETUSER`, whose passwords are already hashed.
+    /// `all_channels` is whether a new user may use all channels. Returns whether anything changed; after an
+    /// error nothing has.
     ///
     /// # Errors
     /// The first rule that is invalid or conflicts with earlier ones.

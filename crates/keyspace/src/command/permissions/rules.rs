@@ -64,16 +64,17 @@ impl RuleProblem {
             Self::Unknown => "Unknown command or category name in ACL",
             Self::FirstWordOfSubcommand => "Allowing first-arg of a subcommand is not supported",
             Self::AfterAllKeys => {
-                "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any effect. \
-                 Try 'resetkeys' to start with an empty list of patterns"
+                "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have \
+                 any effect. Try 'resetkeys' to start with an empty list of patterns"
             }
             Self::AfterAllChannels => {
-                "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not have any \
-                 effect. Try 'resetchannels' to start with an empty list of channels"
+                "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not \
+                 have any effect. Try 'resetchannels' to start with an empty list of channels"
             }
             Self::NoSuchPassword => "The password you are trying to remove from the user does not exist",
             Self::NoHash => {
-                "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
+                "The password hash must be exactly 64 characters and contain only lowercase hexadecimal \
+                 characters"
             }
         }
     }
@@ -228,8 +229,8 @@ impl Selector {
         }
         self.keys.push(KeyPattern { access, pattern: pattern.into() });
         if pattern == b"*" {
-            // `*` may have been granted in two halves, `%R~*` and `%W~*`. Checking the latest earlier one suffices: if two earlier ones had
-            // differed, `all_keys` would be set.
+            // `*` may have been granted in two halves, `%R~*` and `%W~*`. Checking the latest earlier one
+            // suffices: if two earlier ones had differed, `all_keys` would be set.
             let earlier = self.keys.iter().rev().skip(1).find(|known| *known.pattern == *b"*");
             if earlier.map_or(access, |known| known.access.with(access)) == Access::BOTH {
                 self.all_keys = true;

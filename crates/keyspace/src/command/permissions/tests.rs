@@ -91,7 +91,8 @@ fn rules_are_described_as_redis_does() {
     );
     assert_eq!(
         rest(&["(~a", "+get)", "(", "%R~b", "+set", ")", "()"]),
-        "resetchannels -@all (~a resetchannels -@all +get) (%R~b resetchannels -@all +set) (resetchannels -@all)"
+        "resetchannels -@all (~a resetchannels -@all +get) (%R~b resetchannels -@all +set) (resetchannels \
+         -@all)"
     );
     assert_eq!(rest(&["(+get)", "clearselectors"]), "resetchannels -@all");
     assert_eq!(rest(&["+memory|usage", "+memory"]), "resetchannels -@all +memory", "engulfed");

@@ -1,7 +1,8 @@
 //! The memory limits of a reply, for every path on which a command can be executed (R203).
 //!
-//! [`Reply::produce`] writes for a client, and asks the owner of the buffer before the reply grows. [`Reply::measured`] runs code that can be
-//! repeated, and learns the size of a large reply before it builds it. What a node does with the bytes never changes the hash.
+//! [`Reply::produce`] writes for a client, and asks the owner of the buffer before the reply grows.
+//! [`Reply::measured`] runs code that can be repeated, and learns the size of a large reply before it builds
+//! it. What a node does with the bytes never changes the hash.
 
 use std::convert::Infallible;
 
@@ -14,7 +15,8 @@ use crate::command::invoke::meter::Meter;
 
 /// A reply of up to this size needs no reservation. One of unknown size reserves this much at a time.
 pub const REFUSABLE_BYTES: usize = 1 << 20;
-/// How much a buffer may hold before the size of its last reply is known. Most replies are smaller, and are written only once.
+/// How much a buffer may hold before the size of its last reply is known. Most replies are smaller, and are
+/// written only once.
 const DRAFT_BYTES: usize = 16 << 20;
 /// The most work for measuring the replies of a transaction ahead: that of 8 GB.
 const AHEAD_STEPS_MAX: u64 = 2 << 30;
@@ -23,12 +25,13 @@ const SHORT_BYTES: usize = 64 << 10;
 
 /// Replaces a reply beyond the size limit.
 pub const REPLY_TOO_LARGE: CommandError = CommandError::fixed(
-    "ERR the reply has more than 1 GB and is not sent: ask for less at a time. What the command has written stays",
+    "ERR the reply has more than 1 GB and is not sent: ask for less at a time. What the command has written \
+     stays",
 );
 /// Replaces a large reply to a read for which there is no memory (R21).
 pub const NO_MEMORY_FOR_REPLY: CommandError = CommandError::fixed(
-    "CLUSTERDOWN OVERLOADED this node has no memory for so large a reply now, because clients are slow to read theirs: try \
-     again, or raise queue-memory-limit. A read changes nothing",
+    "CLUSTERDOWN OVERLOADED this node has no memory for so large a reply now, because clients are slow to \
+     read theirs: try again, or raise queue-memory-limit. A read changes nothing",
 );
 
 /// What memory is reserved for.
@@ -58,7 +61,8 @@ pub trait ReplyMemory {
     /// Decides whether the buffer may grow to `bytes`, and accounts for them.
     fn reserve(&self, bytes: usize, kind: ReplyKind) -> Reservation;
 
-    /// Whether the host has room for `bytes` in a buffer that now has this capacity. Unused capacity is not resident.
+    /// Whether the host has room for `bytes` in a buffer that now has this capacity. Unused capacity is not
+    /// resident.
     fn fits_host(&self, bytes: usize, capacity: usize) -> bool;
 }
 
@@ -82,7 +86,8 @@ impl Out<'_> {
         }
     }
 
-    /// Grows a large buffer by at least a quarter. Doubling would leave much capacity unused, which counts as memory in use.
+    /// Grows a large buffer by at least a quarter. Doubling would leave much capacity unused, which counts as
+    /// memory in use.
     fn allocate(&mut self, more: usize) -> bool {
         let has_room = self.buf.capacity() - self.buf.len() >= more;
         has_room || self.buf.try_reserve_exact(more.max(self.buf.capacity() / 4)).is_ok()
@@ -94,7 +99,8 @@ impl Out<'_> {
         self.reserve(more, ReplyKind::Part) == Reservation::Granted
     }
 
-    /// Whether the complete buffer is within the limits of its owner. It needs no further memory, so the host has no say.
+    /// Whether the complete buffer is within the limits of its owner. It needs no further memory, so the host
+    /// has no say.
     fn may_keep(&self) -> bool {
         let bytes = self.buf.len();
         self.memory.map_or(bytes <= self.end, |memory| {
@@ -111,8 +117,8 @@ impl Out<'_> {
 }
 
 impl<'a> Reply<'a> {
-    /// Appends what `run` writes to `buf`, or an error in its place. Returns false if `memory` has no room for a reply that cannot be
-    /// refused: the client must then be disconnected.
+    /// Appends what `run` writes to `buf`, or an error in its place. Returns false if `memory` has no room
+    /// for a reply that cannot be refused: the client must then be disconnected.
     #[inline]
     pub fn produce(
         buf: &'a mut Vec<u8>,
@@ -128,7 +134,8 @@ impl<'a> Reply<'a> {
         start <= DRAFT_BYTES && !reply.is_truncated() && !reply.is_too_large() || reply.finish(start)
     }
 
-    /// Ends a reply that began at `start`: an incomplete one is replaced by an error. The result is that of [`Self::produce`].
+    /// Ends a reply that began at `start`: an incomplete one is replaced by an error. The result is that of
+    /// [`Self::produce`].
     #[cold]
     pub fn finish(&mut self, start: usize) -> bool {
         let (is_too_large, is_truncated) = (self.is_too_large(), self.is_truncated());
@@ -141,8 +148,9 @@ impl<'a> Reply<'a> {
         fits || is_too_large
     }
 
-    /// Drops what was written from `start` on if it is large and other clients have too much unread. One write can wake any number of
-    /// clients that each get a copy of the same value. The value stays stored, so the client can ask again after it has been disconnected.
+    /// Drops what was written from `start` on if it is large and other clients have too much unread. One
+    /// write can wake any number of clients that each get a copy of the same value. The value stays stored,
+    /// so the client can ask again after it has been disconnected.
     pub(crate) fn admit_copy(&mut self, start: usize) {
         let Some(out) = self.out.as_mut().filter(|out| out.buf.len() > start + SHORT_BYTES) else { return };
         if out.memory.is_some() && out.reserve(0, ReplyKind::Write) != Reservation::Granted {
@@ -165,13 +173,15 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Writes only about the first `bytes` bytes. The caller executes the command of a longer reply again, so the meter does not count it.
+    /// Writes only about the first `bytes` bytes. The caller executes the command of a longer reply again, so
+    /// the meter does not count it.
     pub fn draft(&mut self, bytes: usize) {
         self.limit(bytes);
         self.is_draft = true;
     }
 
-    /// Executes a read if its reply is short enough for the event loop (R20). Otherwise writes nothing and returns false.
+    /// Executes a read if its reply is short enough for the event loop (R20). Otherwise writes nothing and
+    /// returns false.
     pub fn try_short(&mut self, read: impl FnOnce(&mut Self)) -> bool {
         let mark = self.mark();
         self.draft(SHORT_BYTES);
@@ -220,8 +230,9 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Calls `write`, which changes nothing and writes the same each time. The first call only measures a large reply. If there is room for
-    /// it, a second call builds it, with the argument `true`. After an error the caller rolls the reply back.
+    /// Calls `write`, which changes nothing and writes the same each time. The first call only measures a
+    /// large reply. If there is room for it, a second call builds it, with the argument `true`. After an
+    /// error the caller rolls the reply back.
     #[inline]
     pub(crate) fn measured<E>(
         &mut self,
@@ -286,12 +297,14 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Whether a client's buffer is so large that further replies should be [measured ahead](Self::reserve_ahead).
+    /// Whether a client's buffer is so large that further replies should be [measured
+    /// ahead](Self::reserve_ahead).
     pub(crate) fn is_large(&self) -> bool {
         self.out.as_ref().is_some_and(|out| out.buf.len() > DRAFT_BYTES && out.memory.is_some())
     }
 
-    /// Measures the next replies of a transaction, and reserves memory for all of them. Without it, this reply is truncated.
+    /// Measures the next replies of a transaction, and reserves memory for all of them. Without it, this
+    /// reply is truncated.
     pub(crate) fn reserve_ahead(&mut self, writers: impl Iterator<Item = impl FnOnce(&mut Reply<'_>)>) {
         let Some(out) = self.out.as_mut().filter(|_| !is_injected(Bug::ReplyBuiltBeforeLimit)) else {
             return;
@@ -315,8 +328,9 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Calls `run` with a [neutral](Self::neutral) reply, and returns its bytes if they are at most `bytes_max` or an error. Any other reply is
-    /// passed on to this one instead. It is built only if this one has room for it, so a replica without the client only hashes it.
+    /// Calls `run` with a [neutral](Self::neutral) reply, and returns its bytes if they are at most
+    /// `bytes_max` or an error. Any other reply is passed on to this one instead. It is built only if this
+    /// one has room for it, so a replica without the client only hashes it.
     pub(crate) fn record_short(
         &mut self,
         bytes_max: usize,

@@ -19,7 +19,8 @@ pub use limits::{
     NO_MEMORY_FOR_REPLY, REFUSABLE_BYTES, REPLY_TOO_LARGE, ReplyKind, ReplyMemory, Reservation,
 };
 
-/// The maximum size of a reply's elements, in bytes. Anything beyond it is dropped, and costs neither memory nor time.
+/// The maximum size of a reply's elements, in bytes. Anything beyond it is dropped, and costs neither memory
+/// nor time.
 const BYTES_MAX: usize = 1 << 30;
 
 /// The overhead counted for each element.
@@ -27,8 +28,9 @@ const ELEMENT_BYTES: usize = 4;
 
 /// The reply of one command: bytes for the waiting client, and a hash for the running digest (R10).
 ///
-/// Replicas other than the gateway node discard the bytes and keep the hash. The hash covers the logical elements, so it is the same under
-/// RESP2 and RESP3, and whether or not the bytes are kept. Commands therefore must not depend on the protocol.
+/// Replicas other than the gateway node discard the bytes and keep the hash. The hash covers the logical
+/// elements, so it is the same under RESP2 and RESP3, and whether or not the bytes are kept. Commands
+/// therefore must not depend on the protocol.
 pub struct Reply<'a> {
     out: Option<Out<'a>>,
     hash: Option<u64>,
@@ -227,7 +229,8 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Writes encoded bytes. They are not hashed, so use this only for replies that the session generates itself.
+    /// Writes encoded bytes. They are not hashed, so use this only for replies that the session generates
+    /// itself.
     pub fn raw(&mut self, bytes: &[u8]) {
         self.write_sized(bytes.len(), || 0, |w| w.raw(bytes));
     }
@@ -279,7 +282,8 @@ impl<'a> Reply<'a> {
         meter.end(&FinishedCommand { begun: begun.at, command, args, context, error, reply_bytes, sleep_ms });
     }
 
-    /// Writes the error of a command that is rejected before it runs. `command` is `None` if a script called an unknown one.
+    /// Writes the error of a command that is rejected before it runs. `command` is `None` if a script called
+    /// an unknown one.
     pub(crate) fn reject(
         &mut self,
         command: Option<&'static Command>,
@@ -292,7 +296,8 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Writes the error of a handler that finds that its command must not run at all. The meter counts it as rejected, not failed.
+    /// Writes the error of a handler that finds that its command must not run at all. The meter counts it as
+    /// rejected, not failed.
     pub(crate) fn refuse(&mut self, error: &CommandError) {
         self.error(error);
         self.refused.set(true);
@@ -380,8 +385,8 @@ impl<'a> Reply<'a> {
         self.write(|w| w.set(n));
     }
 
-    /// The header of `n` pairs, each of which starts with [`Reply::pair`]: an array of arrays in RESP3, a flat array of 2`n` elements in
-    /// RESP2.
+    /// The header of `n` pairs, each of which starts with [`Reply::pair`]: an array of arrays in RESP3, a
+    /// flat array of 2`n` elements in RESP2.
     pub fn pairs(&mut self, n: usize) {
         self.account_number(Element::Pairs, n as u64);
         self.expect_elements(n);
@@ -411,8 +416,8 @@ impl<'a> Reply<'a> {
         self.insert_header(open, |w| w.array(n));
     }
 
-    /// Makes a map of the `n` values that were written since [`Reply::open`], each after a [`Reply::name`]. In RESP2 it is an array of
-    /// two-element arrays.
+    /// Makes a map of the `n` values that were written since [`Reply::open`], each after a [`Reply::name`].
+    /// In RESP2 it is an array of two-element arrays.
     pub fn close_named(&mut self, open: DeferredLength, n: usize) {
         self.account_number(Element::Closed, n as u64);
         let is_neutral = self.is_neutral;
@@ -550,7 +555,8 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Announces `n` elements. If even empty ones would exceed the size limit, the reply is too large at once.
+    /// Announces `n` elements. If even empty ones would exceed the size limit, the reply is too large at
+    /// once.
     fn expect_elements(&mut self, n: usize) {
         self.bytes_left = self
             .bytes_left

@@ -1,5 +1,5 @@
-//! Protocol-neutral replies, for a client of another node whose protocol is not known here. The encoding is RESP3, with a marker line
-//! wherever RESP3 does not determine the RESP2 form.
+//! Protocol-neutral replies, for a client of another node whose protocol is not known here. The encoding is
+//! RESP3, with a marker line wherever RESP3 does not determine the RESP2 form.
 
 use quorate_resp::{Protocol, Writer, parse_integer};
 
@@ -36,7 +36,8 @@ impl<'a> Reply<'a> {
         if self.is_neutral { self.write(|w| put(w, kind, n)) } else { self.write(write) }
     }
 
-    /// Writes elements that differ between the protocols. Both functions run, because the hash covers both forms.
+    /// Writes elements that differ between the protocols. Both functions run, because the hash covers both
+    /// forms.
     pub(crate) fn by_protocol(
         &mut self,
         resp2: impl FnOnce(&mut Reply<'_>),

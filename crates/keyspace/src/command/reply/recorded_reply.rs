@@ -1,4 +1,5 @@
-//! A reply that a worker thread has written, with the calls of its [`Meter`]. The thread that owns the client replays both.
+//! A reply that a worker thread has written, with the calls of its [`Meter`]. The thread that owns the client
+//! replays both.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -11,7 +12,8 @@ use crate::command::Command;
 use crate::command::invoke::meter::{CallContext, FinishedCommand, Meter};
 use crate::command::permissions::Denial;
 
-/// The size limit of a recording. The command of a larger one is executed again, by the thread that owns the client.
+/// The size limit of a recording. The command of a larger one is executed again, by the thread that owns the
+/// client.
 const BYTES_MAX: usize = 4 << 20;
 
 /// What a worker thread needs to know to write replies for a client.
@@ -76,7 +78,8 @@ impl RecordedReply {
         self.replay_after_changes(reply, |at| at);
     }
 
-    /// As [`Self::replay`]. `position` converts the change counter of a [read](Meter::reads) to that of the real keyspace.
+    /// As [`Self::replay`]. `position` converts the change counter of a [read](Meter::reads) to that of the
+    /// real keyspace.
     pub(crate) fn replay_after_changes(&self, reply: &mut Reply<'_>, position: impl Fn(u64) -> u64) {
         reply.raw(&self.bytes);
         let Some(meter) = reply.meter() else { return };

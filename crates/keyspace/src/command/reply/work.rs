@@ -1,6 +1,7 @@
 //! The work of the command that has written a reply.
 //!
-//! A handler sets these figures and never adds to them, because the gateway node executes a read twice if its reply is large.
+//! A handler sets these figures and never adds to them, because the gateway node executes a read twice if its
+//! reply is large.
 
 use super::Reply;
 
@@ -25,12 +26,14 @@ impl Reply<'_> {
         self.work.into()
     }
 
-    /// That work in script steps. Below cluster version 9, scripts and jobs pay for no other work of a command.
+    /// That work in script steps. Below cluster version 9, scripts and jobs pay for no other work of a
+    /// command.
     pub(crate) fn script_steps(&self) -> u64 {
         8 * self.work()
     }
 
-    /// Records the steps that a command has taken to visit data that it neither returns nor removes, even if it fails.
+    /// Records the steps that a command has taken to visit data that it neither returns nor removes, even if
+    /// it fails.
     pub(crate) fn set_scanned(&mut self, steps: u64) {
         self.scanned = steps;
     }
@@ -43,7 +46,8 @@ impl Reply<'_> {
         self.argument_steps
     }
 
-    /// The steps of the command apart from its arguments. The reply had `size_before` when the command started.
+    /// The steps of the command apart from its arguments. The reply had `size_before` when the command
+    /// started.
     #[inline]
     pub(crate) fn reported_steps(&self, size_before: usize) -> u64 {
         let reply_steps = self.size().saturating_sub(size_before) / REPLY_BYTES_PER_STEP;

@@ -22,8 +22,8 @@ const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis com
 const INCLUDED_STEPS: u64 = 250;
 /// The work of converting one line of a reply to Lua.
 const LINE_STEPS: u64 = 10;
-/// In a workspace, a script continues after a key that it lacks, to find further ones. On that guess it may loop for ever, so it gets only
-/// this many steps: enough for a few hundred calls.
+/// In a workspace, a script continues after a key that it lacks, to find further ones. On that guess it may
+/// loop for ever, so it gets only this many steps: enough for a few hundred calls.
 const GUESS_STEPS: u64 = 200_000;
 /// Its budget also grows with the steps before the guess, so that a long script needs few runs.
 const GUESS_GROWTH: u64 = 5;
@@ -148,7 +148,8 @@ pub(super) trait Calls<'a> {
     }
 }
 
-/// The number of lines of an aggregate reply, whose elements each become a Lua value. The text of a string is one line. 0 for another reply.
+/// The number of lines of an aggregate reply, whose elements each become a Lua value. The text of a string is
+/// one line. 0 for another reply.
 fn aggregate_lines(mut reply: &[u8]) -> u64 {
     if !matches!(reply, [b'*' | b'%' | b'~', ..]) {
         return 0;

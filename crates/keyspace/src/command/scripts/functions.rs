@@ -143,7 +143,8 @@ fn library_name(code: &[u8]) -> Result<String, CommandError> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     if name.is_empty() || !name.chars().all(is_name) {
         return Err(CommandError::fixed(
-            "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long",
+            "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one \
+             character long",
         ));
     }
     if !shebang.engine().eq_ignore_ascii_case("lua") {

@@ -1,5 +1,5 @@
-//! Node-local commands that scripts may call, such as INFO and PUBSUB. A script must behave the same on every replica (R13), so it gets
-//! only replicated data. Everything else is empty, and no channel has subscribers.
+//! Node-local commands that scripts may call, such as INFO and PUBSUB. A script must behave the same on every
+//! replica (R13), so it gets only replicated data. Everything else is empty, and no channel has subscribers.
 
 use std::fmt::Write as _;
 

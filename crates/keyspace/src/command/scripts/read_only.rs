@@ -28,8 +28,8 @@ pub(crate) struct ReadOnlyScript<'a> {
 }
 
 impl Keyspace {
-    /// The script of a command line, if running it changes nothing. A script that is not cached, or is close to its eviction, changes the
-    /// script cache.
+    /// The script of a command line, if running it changes nothing. A script that is not cached, or is close
+    /// to its eviction, changes the script cache.
     pub(crate) fn read_only_script(&self, command: &Command, args: &[&[u8]]) -> Option<ReadOnlyScript<'_>> {
         let sha = match command.nested {
             Nested::Script(ScriptSource::Function) => {

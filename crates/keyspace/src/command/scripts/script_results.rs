@@ -10,8 +10,8 @@ use crate::command::reply::Reply;
 /// Deepest nesting of a result.
 const DEPTH_MAX: usize = 500;
 
-/// Writes the result of a script as a reply. With `resp3` (after `redis.setresp(3)`) a boolean stays a boolean; otherwise it becomes 1 or
-/// null.
+/// Writes the result of a script as a reply. With `resp3` (after `redis.setresp(3)`) a boolean stays a
+/// boolean; otherwise it becomes 1 or null.
 ///
 /// # Errors
 /// If Lua runs out of memory. Part of the reply may have been written.
@@ -41,7 +41,8 @@ struct Writer<'a, 'b> {
     stops_at_limit: bool,
     /// Looking for a marker allocates, and that can fail. The released cluster versions keep that failure.
     skips_markers_of_arrays: bool,
-    /// `mlua` presents a whole number as an integer. The released cluster versions do not take that for a double.
+    /// `mlua` presents a whole number as an integer. The released cluster versions do not take that for a
+    /// double.
     has_whole_doubles: bool,
     reply: &'a mut Reply<'b>,
 }
@@ -69,7 +70,8 @@ impl Writer<'_, '_> {
         if !(self.skips_markers_of_arrays && is_array(table)) && self.put_marked(table, depth)? {
             return Ok(());
         }
-        // Count first instead of collecting: only a few Lua references may be alive at a time (see `quorate-script`).
+        // Count first instead of collecting: only a few Lua references may be alive at a time (see
+        // `quorate-script`).
         let mut len = 0;
         while table.raw_get::<Option<bool>>(len + 1)?.is_some() {
             len += 1;
@@ -78,7 +80,8 @@ impl Writer<'_, '_> {
         (1..=len).try_for_each(|i| self.put(&table.raw_get::<Value>(i)?, depth + 1))
     }
 
-    /// Writes a table whose type is marked by a field, such as `err` or `map`. Returns false if it has no such field.
+    /// Writes a table whose type is marked by a field, such as `err` or `map`. Returns false if it has no
+    /// such field.
     fn put_marked(&mut self, table: &Table, depth: usize) -> mlua::Result<bool> {
         if let Value::String(text) = table.raw_get::<Value>("err")? {
             self.reply.error(&CommandError::new(text.to_string_lossy()));

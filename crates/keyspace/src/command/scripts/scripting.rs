@@ -114,7 +114,8 @@ pub(crate) struct ScriptFlags {
     pub(crate) no_writes: bool,
     /// `allow-oom`: it may run when out of memory.
     pub(crate) allow_oom: bool,
-    /// The script has no shebang. It may start when out of memory, but its first `denyoom` command is then rejected.
+    /// The script has no shebang. It may start when out of memory, but its first `denyoom` command is then
+    /// rejected.
     pub(crate) lacks_shebang: bool,
 }
 
@@ -224,7 +225,8 @@ pub(crate) fn run(
     if level.charges_commands {
         let budget = &mut ctx.keyspace.budget;
         budget.add_steps(steps);
-        // The size of the Lua heap differs between nodes, and the interpreter limits it. A loop of calls leaves about a byte for each step.
+        // The size of the Lua heap differs between nodes, and the interpreter limits it. A loop of calls
+        // leaves about a byte for each step.
         budget.note_temporary(steps.min(run.memory as u64));
         match failure.get() {
             Some(_) if steps >= run.steps => budget.set_exceeded(Exceeded::ScriptSteps),
@@ -292,7 +294,8 @@ pub(crate) struct ScriptCalls<'a> {
     read_only: bool,
     /// Out of memory: `denyoom` commands are rejected, unless the script has already written.
     denies_oom: bool,
-    /// The script runs with rollback enabled, and is rerouted if it needs keys that are locked or in other shards.
+    /// The script runs with rollback enabled, and is rerouted if it needs keys that are locked or in other
+    /// shards.
     can_roll_back: bool,
     /// `min-replicas-to-write` is not met. The session rejects scripts with declared flags before they run.
     denies_writes: bool,
@@ -484,8 +487,8 @@ pub(crate) fn is_flush_mode(word: &[u8]) -> bool {
     word.eq_ignore_ascii_case(b"sync") || word.eq_ignore_ascii_case(b"async")
 }
 
-/// `SCRIPT KILL`, `FUNCTION KILL`: no script can be running while this command executes. A long script stops by itself, at the same
-/// instruction on every node.
+/// `SCRIPT KILL`, `FUNCTION KILL`: no script can be running while this command executes. A long script stops
+/// by itself, at the same instruction on every node.
 pub(crate) fn kill(_: &ReadCtx<'_>, _: &mut Reply<'_>) -> Outcome {
     Err(NOT_BUSY)
 }

@@ -1,5 +1,5 @@
-//! Predicts whether a script searches, because its node must prepare that before the script starts. If a search is not predicted, it is
-//! refused.
+//! Predicts whether a script searches, because its node must prepare that before the script starts. If a
+//! search is not predicted, it is refused.
 
 use std::sync::Arc;
 

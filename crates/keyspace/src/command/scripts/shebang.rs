@@ -4,7 +4,8 @@ use quorate_data::error::CommandError;
 
 /// A source with its parsed shebang line.
 pub(crate) struct Shebang<'a> {
-    /// The rest of the source. It starts with the newline of the shebang, so that errors have the right line numbers.
+    /// The rest of the source. It starts with the newline of the shebang, so that errors have the right line
+    /// numbers.
     pub(crate) rest: &'a [u8],
     /// The engine, followed by the options.
     words: Vec<String>,

@@ -1,4 +1,5 @@
-//! The `ACL` subcommands that read or change the cluster's users. The session handles those about a connection or a node.
+//! The `ACL` subcommands that read or change the cluster's users. The session handles those about a
+//! connection or a node.
 
 use quorate_data::error::CommandError;
 use quorate_data::level::{Behaviour, behaviour};

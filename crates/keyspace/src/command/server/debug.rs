@@ -1,7 +1,8 @@
-//! `DEBUG`: subcommands for tests of clients and of the server. The session checks `enable-debug-command` first.
+//! `DEBUG`: subcommands for tests of clients and of the server. The session checks `enable-debug-command`
+//! first.
 //!
-//! Switches that change replies, such as [`SCRIPTS_MAY_DEBUG`], are replicated settings (R12). Subcommands that tune a feature which
-//! Quorate lacks are accepted and do nothing.
+//! Switches that change replies, such as [`SCRIPTS_MAY_DEBUG`], are replicated settings (R12). Subcommands
+//! that tune a feature which Quorate lacks are accepted and do nothing.
 
 mod digest;
 
@@ -47,7 +48,8 @@ pub(crate) fn bad_subcommand(word: &[u8]) -> CommandError {
     ))
 }
 
-/// `DEBUG SLEEP seconds`: every replica sleeps. Tests use it to show that heartbeats do not wait for apply (R20).
+/// `DEBUG SLEEP seconds`: every replica sleeps. Tests use it to show that heartbeats do not wait for apply
+/// (R20).
 pub(crate) fn sleep(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let seconds: Option<f64> = std::str::from_utf8(ctx.arg(2)).ok().and_then(|text| text.parse().ok());
     let ms = seconds.filter(|seconds| seconds.is_finite()).ok_or(CommandError::NOT_A_FLOAT)? * 1000.0;
@@ -96,8 +98,8 @@ pub(crate) fn set_skip_checksum_validation(ctx: &mut WriteCtx<'_>, reply: &mut R
     switch(ctx, SKIPS_CHECKSUMS, is_on(ctx.arg(2)), reply)
 }
 
-/// `DEBUG SET-ACTIVE-EXPIRE 0 | 1`: with 0, expired keys are invisible as always, but they are freed and notified only after a command has
-/// looked one of them up.
+/// `DEBUG SET-ACTIVE-EXPIRE 0 | 1`: with 0, expired keys are invisible as always, but they are freed and
+/// notified only after a command has looked one of them up.
 pub(crate) fn set_active_expire(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     switch(ctx, RECLAIMS_LAZILY, !is_on(ctx.arg(2)), reply)
 }
@@ -210,7 +212,8 @@ pub(crate) fn object(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         let (nodes, bytes) = list.listpacks(ctx.rules().list_limit);
         let average = list.len() as f64 / nodes as f64;
         text.push_str(&format!(
-            " ql_nodes:{nodes} ql_avg_node:{average:.2} ql_listpack_max:{} ql_compressed:0 ql_uncompressed_size:{bytes}",
+            " ql_nodes:{nodes} ql_avg_node:{average:.2} ql_listpack_max:{} ql_compressed:0 \
+             ql_uncompressed_size:{bytes}",
             ctx.rules().list_limit.parameter(),
         ));
     }
@@ -228,7 +231,8 @@ pub(crate) fn sdslen(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     }
     let (key, value) = (record.key.as_bytes().len(), string.len());
     reply.simple(&format!(
-        "key_sds_len:{key}, key_sds_avail:0, key_zmalloc: {key}, val_sds_len:{value}, val_sds_avail:0, val_zmalloc: {value}"
+        "key_sds_len:{key}, key_sds_avail:0, key_zmalloc: {key}, val_sds_len:{value}, val_sds_avail:0, \
+         val_zmalloc: {value}"
     ));
     Ok(())
 }
@@ -243,7 +247,8 @@ pub(crate) fn quicklist(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply_elements(ctx, "quicklist", CommandError::fixed("ERR Not a quicklist encoded object."), reply)
 }
 
-/// Replies with the elements of a value, one per line. Redis writes them to the server's standard output instead.
+/// Replies with the elements of a value, one per line. Redis writes them to the server's standard output
+/// instead.
 fn reply_elements(ctx: &ReadCtx<'_>, encoding: &str, other: CommandError, reply: &mut Reply<'_>) -> Outcome {
     let value = &record(ctx)?.value;
     let Parts::Collection(collection) = value.parts() else { return Err(other) };

@@ -20,7 +20,8 @@ type Outcome = Result<(), CommandError>;
 
 const INVALID_COMMAND: CommandError = CommandError::fixed("ERR Invalid command specified");
 
-/// The cluster version that is reported. Outside of the log, the key flags are always the newest, which the session enforces.
+/// The cluster version that is reported. Outside of the log, the key flags are always the newest, which the
+/// session enforces.
 fn reported_level(ctx: &ReadCtx<'_>) -> &'static Behaviour {
     let level = ctx.keyspace.level();
     match ctx.is_node_local() {
@@ -31,7 +32,8 @@ fn reported_level(ctx: &ReadCtx<'_>) -> &'static Behaviour {
     }
 }
 
-/// Whether COMMAND reports a command at a cluster version. The release of version 6 reports its own commands at version 5, too.
+/// Whether COMMAND reports a command at a cluster version. The release of version 6 reports its own commands
+/// at version 5, too.
 fn is_listed(command: &Command, level: &Behaviour) -> bool {
     command.level <= level.level.max(6)
 }
@@ -150,7 +152,8 @@ pub(crate) fn command_getkeysandflags(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) 
     Ok(())
 }
 
-/// The keys of a command line, with their flags. If keys are optional for the command and cannot be found, the list is empty.
+/// The keys of a command line, with their flags. If keys are optional for the command and cannot be found,
+/// the list is empty.
 fn described_keys<'a>(
     args: &[&'a [u8]],
     level: &Behaviour,
@@ -180,7 +183,8 @@ pub(crate) fn command_help(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// Writes the `HELP` reply of a container command from the table. Writes nothing if there is no such container.
+/// Writes the `HELP` reply of a container command from the table. Writes nothing if there is no such
+/// container.
 pub fn help(container: &str, reply: &mut Reply<'_>) {
     let Some(container) = lookup(container.as_bytes()) else { return };
     reply.array(1 + 2 * container.subcommands.len());
@@ -192,7 +196,8 @@ pub fn help(container: &str, reply: &mut Reply<'_>) {
     }
 }
 
-/// The syntax of a command, such as `GETEX key [EX seconds | ...]`. A subcommand is shown without its container.
+/// The syntax of a command, such as `GETEX key [EX seconds | ...]`. A subcommand is shown without its
+/// container.
 #[must_use]
 pub fn usage(command: &Command) -> String {
     let mut text = command.short_name().to_ascii_uppercase();
@@ -374,7 +379,8 @@ fn unknown(reply: &mut Reply<'_>) {
     reply.map(0);
 }
 
-/// First key, last key and step, for clients that predate key specifications. Zeros if the keys cannot be described that way.
+/// First key, last key and step, for clients that predate key specifications. Zeros if the keys cannot be
+/// described that way.
 fn legacy_range(specs: &[KeySpec]) -> (i64, i64, i64) {
     let mut whole = (0, 0, 0);
     for spec in specs {

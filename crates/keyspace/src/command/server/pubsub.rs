@@ -13,8 +13,9 @@ use crate::state::observers::subscribers::{SubscriberCount, SubscriberCounts};
 
 type Outcome = Result<(), CommandError>;
 
-/// `\0listeners kind name count [kind name count ...]`: the subscriber counts that the gateway node knows. It sends this before a command
-/// that may publish. `kind` is `c` for a channel, `p` for a pattern and `s` for a shard channel.
+/// `\0listeners kind name count [kind name count ...]`: the subscriber counts that the gateway node knows. It
+/// sends this before a command that may publish. `kind` is `c` for a channel, `p` for a pattern and `s` for a
+/// shard channel.
 pub(crate) fn listeners(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (all, rest) = ctx.args[1..].as_chunks::<3>();
     if !rest.is_empty() {
@@ -33,8 +34,8 @@ pub(crate) fn listeners(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcom
     Ok(())
 }
 
-/// `PUBLISH channel message` in a transaction or a script. Nodes know different subscriber counts, but all must give the same reply, so it
-/// is the count in the entry ([`listeners`]), or 0.
+/// `PUBLISH channel message` in a transaction or a script. Nodes know different subscriber counts, but all
+/// must give the same reply, so it is the count in the entry ([`listeners`]), or 0.
 pub(crate) fn publish(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     publish_message(ctx, false, reply)
 }
@@ -53,8 +54,8 @@ fn publish_message(ctx: &mut WriteCtx<'_>, sharded: bool, reply: &mut Reply<'_>)
 }
 
 impl Keyspace {
-    /// Whether a command may need subscriber counts when it runs, so that `\0listeners` must precede it. Always false at a cluster version
-    /// without `\0listeners`.
+    /// Whether a command may need subscriber counts when it runs, so that `\0listeners` must precede it.
+    /// Always false at a cluster version without `\0listeners`.
     #[must_use]
     pub fn may_publish(&self, command: &Command, args: &[&[u8]]) -> bool {
         if command.nested == Nested::Once {

@@ -17,7 +17,8 @@ use crate::state::keyspace::Keyspace;
 
 type Outcome = Result<(), CommandError>;
 
-/// What a change costs a script or a job, whether it succeeds or not. It covers parsing the largest definition.
+/// What a change costs a script or a job, whether it succeeds or not. It covers parsing the largest
+/// definition.
 const CHANGE_STEPS: usize = 2_000_000;
 
 /// `FT.CREATE index [option ...] SCHEMA field ...`
@@ -179,7 +180,8 @@ fn change(
 }
 
 impl Keyspace {
-    /// Drops the indexes of flushed databases. Among active-active regions, only the primary region changes definitions.
+    /// Drops the indexes of flushed databases. Among active-active regions, only the primary region changes
+    /// definitions.
     pub(crate) fn flush_search_indexes(&mut self, databases: Range<usize>, has_slots: bool) {
         let old = self.search_indexes().clone();
         let mut dropped = old.iter().filter(|(db, _)| databases.contains(db)).peekable();

@@ -1,7 +1,8 @@
 //! [`Cost`]: how a command is charged for its work and its memory (R217).
 //!
-//! Every command pays for its arguments before it runs, and for its reply afterwards. The cost in its record says what else it needs. Apply
-//! depends on the charges, so those of a released cluster version must not change.
+//! Every command pays for its arguments before it runs, and for its reply afterwards. The cost in its record
+//! says what else it needs. Apply depends on the charges, so those of a released cluster version must not
+//! change.
 
 use quorate_data::size::Size;
 use quorate_data::value::Value;
@@ -15,7 +16,8 @@ const ARGUMENT_STEPS: u16 = 24;
 /// The memory of one stored argument, beside its bytes.
 const ARGUMENT_BYTES: u16 = 48;
 
-/// Computes an upper bound of a command's needs, without running it. Arguments that the handler rejects may give any result.
+/// Computes an upper bound of a command's needs, without running it. Arguments that the handler rejects may
+/// give any result.
 pub(crate) type Estimator = fn(&Inputs<'_>) -> Charge;
 
 /// The cost of a command.
@@ -32,11 +34,14 @@ pub(crate) struct Cost {
 pub(crate) enum CostKind {
     /// Nothing. Removing an element is paid for by the command that has added it.
     Arguments,
-    /// Work in proportion to its reply, and to what the handler reports as [scanned](crate::Reply::set_scanned).
+    /// Work in proportion to its reply, and to what the handler reports as
+    /// [scanned](crate::Reply::set_scanned).
     Reply,
-    /// What this function says. If the handler reports what it has scanned, that replaces the steps of the estimate afterwards.
+    /// What this function says. If the handler reports what it has scanned, that replaces the steps of the
+    /// estimate afterwards.
     Estimated(Estimator),
-    /// What it finds out while it runs. The handler stays within the limits, and reports its work and its memory. It parses its arguments.
+    /// What it finds out while it runs. The handler stays within the limits, and reports its work and its
+    /// memory. It parses its arguments.
     Metered,
     /// What its script and the commands of that need.
     Script,
@@ -107,7 +112,8 @@ impl<'a> Inputs<'a> {
         self.keyspace.live(self.db, hash, key).map(|record| &record.value)
     }
 
-    /// The size of the value of a key. A stream or a queue counts as empty, because the commands on several values refuse them.
+    /// The size of the value of a key. A stream or a queue counts as empty, because the commands on several
+    /// values refuse them.
     pub(crate) fn size(&self, key: &[u8]) -> Size {
         let value = self.get(key).filter(|value| !matches!(value, Value::Stream(_) | Value::Queue(_)));
         value.map(Value::size).unwrap_or_default()

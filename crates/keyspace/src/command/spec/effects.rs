@@ -11,7 +11,8 @@ use crate::state::regions::effect::Op;
 /// Keyspace notifications, each with its class.
 type Events = &'static [(&'static str, NotifyFlags)];
 
-/// What every write states. Apply depends on `region`, `merge`, `split` and their details, so those of a released command must not change.
+/// What every write states. Apply depends on `region`, `merge`, `split` and their details, so those of a
+/// released command must not change.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Effects {
     pub(crate) psync: Psync,
@@ -27,8 +28,8 @@ pub(crate) struct Effects {
 }
 
 impl Effects {
-    /// The new values of the keys replace the old ones everywhere. That converges for any command. It costs the size of the values, and
-    /// of two concurrent writes only one survives.
+    /// The new values of the keys replace the old ones everywhere. That converges for any command. It costs
+    /// the size of the values, and of two concurrent writes only one survives.
     pub(crate) const VALUE: Self = Self::new(Psync::WholeValue, Region::Other, Repeat::Value);
     /// It changes only fields or members that it names.
     pub(crate) const MEMBERS: Self = Self::new(Psync::Members, Region::Members, Repeat::Members);
@@ -160,7 +161,8 @@ pub(crate) enum FilterForm {
 pub(crate) enum Psync {
     /// Sent verbatim: Redis has it with all its options, and it changes each key that its effect depends on.
     Verbatim,
-    /// Sent verbatim if the replica has the same source keys: it computes a key from others, without floating-point arithmetic.
+    /// Sent verbatim if the replica has the same source keys: it computes a key from others, without
+    /// floating-point arithmetic.
     Derived,
     /// It replaces a sorted set, often by a similar one.
     Store,
@@ -188,16 +190,17 @@ pub(crate) enum Psync {
     Json(JsonWrite),
 }
 
-/// What becomes of a write if another active-active region has concurrently written the same key or member (R207).
+/// What becomes of a write if another active-active region has concurrently written the same key or member
+/// (R207).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Merge {
     /// It takes effect together with the other write.
     Combines,
-    /// The later write wins, and the other one is listed unless they are equal. With a condition such as NX, or after a read in its
-    /// script or transaction, it is [`Self::Conditional`].
+    /// The later write wins, and the other one is listed unless they are equal. With a condition such as NX,
+    /// or after a read in its script or transaction, it is [`Self::Conditional`].
     Overwrites,
-    /// It depends on what it has read. The later write wins, and the other one is listed even if they are equal. Of two that take the
-    /// same key, member or element, the later is listed.
+    /// It depends on what it has read. The later write wins, and the other one is listed even if they are
+    /// equal. Of two that take the same key, member or element, the later is listed.
     Conditional,
     /// Only a key with one writer accepts it.
     NeedsHome,
@@ -277,11 +280,13 @@ pub(crate) enum Region {
     BloomAdd,
     /// The same for the items after its options.
     BloomInsert,
-    /// The other regions execute it too. Its key has a home, and its effect depends only on the value and the arguments.
+    /// The other regions execute it too. Its key has a home, and its effect depends only on the value and the
+    /// arguments.
     Command,
     /// The same, with what the lost-writes file must know of the old filter.
     Filter(FilterWrite),
-    /// A stream or a queue that is changed in place is compared with its old state. Any other value is sent whole.
+    /// A stream or a queue that is changed in place is compared with its old state. Any other value is sent
+    /// whole.
     Other,
 }
 
@@ -294,7 +299,8 @@ pub(crate) enum Repeat {
     Verbatim,
     /// By the same command, which gives a key another name or database.
     Rename,
-    /// By naming the elements that it has removed or moved, because the target may have others in their place.
+    /// By naming the elements that it has removed or moved, because the target may have others in their
+    /// place.
     Elements,
     /// By the new values of the members that it names.
     Members,
@@ -333,8 +339,8 @@ pub(crate) enum Split {
     Pop,
     /// A removal from the first key, or an insertion into the second.
     Move,
-    /// The command, with the shard locked, because it changes data that a workspace lacks. If the predicate holds, it runs although it
-    /// has changed nothing in the workspace.
+    /// The command, with the shard locked, because it changes data that a workspace lacks. If the predicate
+    /// holds, it runs although it has changed nothing in the workspace.
     AllShards(ArgsPredicate),
 }
 
@@ -427,7 +433,8 @@ pub(crate) enum Change {
     ServerState,
 }
 
-/// The end that a command pops from, and the one that it pushes the element to. The front of a sorted set has the lowest score.
+/// The end that a command pops from, and the one that it pushes the element to. The front of a sorted set has
+/// the lowest score.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Ends {
     Front,

@@ -30,9 +30,9 @@ pub enum BeginSearch {
     CustomVersioned(Finder, Finder),
     /// By a function. Reported to clients as this index.
     CustomIndex(usize, Finder),
-    /// By a function. Reported to clients as a keyword and the index at which to start searching for it; a negative index searches
-    /// backwards from the end. Cluster versions without [`Behaviour::finds_keys_as_commands_do`] use the plain keyword search if the index
-    /// is not negative.
+    /// By a function. Reported to clients as a keyword and the index at which to start searching for it; a
+    /// negative index searches backwards from the end. Cluster versions without
+    /// [`Behaviour::finds_keys_as_commands_do`] use the plain keyword search if the index is not negative.
     CustomKeyword(&'static str, i64, Finder),
 }
 
@@ -44,7 +44,8 @@ pub type Finder = fn(&[&[u8]]) -> Option<usize>;
 pub enum FindKeys {
     /// A range of arguments.
     Range {
-        /// The offset of the last key from the first. If negative, it counts from the end of the arguments (-1: the last one).
+        /// The offset of the last key from the first. If negative, it counts from the end of the arguments
+        /// (-1: the last one).
         last: i32,
         /// The distance from one key to the next.
         step: usize,

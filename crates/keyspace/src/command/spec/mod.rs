@@ -21,8 +21,8 @@ pub use self::{docs::*, flags::*, keys::*, props::*};
 use super::invoke::context::{ReadCtx, WriteCtx};
 use super::reply::Reply;
 
-/// Below its own cluster version, a command of up to this one cannot run but is partly visible: it has an arity and keys. Released binaries
-/// behave that way.
+/// Below its own cluster version, a command of up to this one cannot run but is partly visible: it has an
+/// arity and keys. Released binaries behave that way.
 pub const ALWAYS_KNOWN_LEVEL: u16 = 7;
 
 /// The handler of a read-only command.
@@ -56,7 +56,8 @@ pub enum Handler {
     },
     /// The session replies at once. In a transaction, this function replies in the command's position.
     Connection(ReadFn),
-    /// The session executes it outside of the log. In a transaction or a script, this function runs from the log entry (R18).
+    /// The session executes it outside of the log. In a transaction or a script, this function runs from the
+    /// log entry (R18).
     SessionOrWrite(WriteFn),
     /// Only the session.
     Session,
@@ -113,7 +114,8 @@ pub struct Command {
     pub old_key_flags: Option<KeyFlags>,
     /// Set if the arguments decide the key flags.
     pub key_flags_by: Option<KeyFlagsFn>,
-    /// Limits that admission checks, so that a violation aborts a transaction. It skips [plain](super::admission::is_plain) commands.
+    /// Limits that admission checks, so that a violation aborts a transaction. It skips
+    /// [plain](super::admission::is_plain) commands.
     pub limits: Option<ArgsCheck>,
     /// For a command of the session: the handler for scripts, which returns only replicated data (R13).
     pub in_scripts: Option<ReadFn>,
@@ -121,7 +123,8 @@ pub struct Command {
     pub nested: Nested,
     /// Its meaning for the state of a connection.
     pub control: Control,
-    /// For an audited command: whether the arguments only ask for a report. Monitoring tools repeat those, so the audit log omits them.
+    /// For an audited command: whether the arguments only ask for a report. Monitoring tools repeat those, so
+    /// the audit log omits them.
     pub only_reports: Option<ArgsPredicate>,
     /// How its changes of keys are translated.
     pub(crate) effects: Effects,
@@ -139,7 +142,8 @@ impl Command {
         self.props.intersects(props)
     }
 
-    /// Whether its name means anything at a cluster version. Otherwise older members lack it, so apply must not use its record at all.
+    /// Whether its name means anything at a cluster version. Otherwise older members lack it, so apply must
+    /// not use its record at all.
     #[inline]
     #[must_use]
     pub fn is_known_at(&self, level: &Behaviour) -> bool {
@@ -152,7 +156,8 @@ impl Command {
         self.name.starts_with("cluster|") || self.name == "asking"
     }
 
-    /// Whether it has a JSONPath that may visit a whole document. Any argument of a read, after its keys, is taken for a path.
+    /// Whether it has a JSONPath that may visit a whole document. Any argument of a read, after its keys, is
+    /// taken for a path.
     #[must_use]
     pub fn searches_document(&self, args: &[&[u8]]) -> bool {
         if self.group != Group::Json {

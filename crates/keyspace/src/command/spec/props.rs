@@ -3,10 +3,12 @@
 use bitflags::bitflags;
 
 bitflags! {
-    /// The properties of a command. Apply depends on many of them, so those of a released command must not change.
+    /// The properties of a command. Apply depends on many of them, so those of a released command must not
+    /// change.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Props: u64 {
-        /// It depends only on the keys that it names, and changes nothing else. It may run speculatively, and under a shared lock.
+        /// It depends only on the keys that it names, and changes nothing else. It may run speculatively, and
+        /// under a shared lock.
         const OWN_KEYS_ONLY = 1;
         /// It may be prepared under a shared lock, although it may not run speculatively.
         const SHARES_LOCKS = 1 << 1;
@@ -20,11 +22,13 @@ bitflags! {
         const EVERY_SHARD = 1 << 5;
         /// It runs in one shard, although it is a write without keys.
         const ANY_SHARD = 1 << 6;
-        /// Its work grows with the size of its keys, whatever the size of its arguments and its reply. The job budget counts that.
+        /// Its work grows with the size of its keys, whatever the size of its arguments and its reply. The
+        /// job budget counts that.
         const HEAVY = 1 << 7;
         /// Like `HEAVY`, from cluster version 8 on.
         const HEAVY_FROM_8 = 1 << 8;
-        /// It may store more than its arguments, or move what another command has stored. `maxmemory` then applies within the entry.
+        /// It may store more than its arguments, or move what another command has stored. `maxmemory` then
+        /// applies within the entry.
         const STORES_MUCH = 1 << 9;
         /// It keeps state that two active-active regions could not merge.
         const NEEDS_HOME = 1 << 10;
@@ -34,7 +38,8 @@ bitflags! {
         const CREATES_ANY_KEY = 1 << 12;
         /// It gives the value of its first key to its second.
         const COPIES_KEY = 1 << 13;
-        /// It stores or checks its user, or `restore --deletions` reports its user. A participant of a transaction gets the user too.
+        /// It stores or checks its user, or `restore --deletions` reports its user. A participant of a
+        /// transaction gets the user too.
         const NEEDS_USER = 1 << 14;
         /// Like `NEEDS_USER`, from cluster version 7 on.
         const NEEDS_OWNER = 1 << 15;
@@ -52,7 +57,8 @@ bitflags! {
         const READS_DATA = 1 << 21;
         /// It changes users, settings or members, or deletes data in bulk. The audit log reports it.
         const AUDITED = 1 << 22;
-        /// It needs `enable-debug-command`. COMMAND, the ACL and the statistics treat its subcommands as arguments, as Redis does.
+        /// It needs `enable-debug-command`. COMMAND, the ACL and the statistics treat its subcommands as
+        /// arguments, as Redis does.
         const DEBUG = 1 << 23;
         /// Its subcommands use the script cache.
         const SCRIPT_CACHE = 1 << 24;
@@ -100,15 +106,18 @@ bitflags! {
 
         /// Its transaction has no effect if a command fails.
         const ROLLS_BACK = 1 << 45;
-        /// Client libraries send it on every connection, and Redis does not know it. `ACL LOG` omits its denial, as that of Redis does.
+        /// Client libraries send it on every connection, and Redis does not know it. `ACL LOG` omits its
+        /// denial, as that of Redis does.
         const PROBE = 1 << 46;
-        /// It only adds to its key, so the replay of lost writes applies it although the key has changed since the fork.
+        /// It only adds to its key, so the replay of lost writes applies it although the key has changed
+        /// since the fork.
         const ADDITIVE = 1 << 47;
         /// It reads the keys, although it has neither the flag `READONLY` nor a key argument.
         const READS_DATASET = 1 << 48;
         /// It only deletes keys, so it is accepted while other writes are refused for lack of disk space.
         const FREES_DISK = 1 << 49;
-        /// It changes how the later commands of its connection run, and clients send those without waiting for its reply.
+        /// It changes how the later commands of its connection run, and clients send those without waiting
+        /// for its reply.
         const SETS_UP = 1 << 50;
     }
 }
@@ -131,7 +140,8 @@ pub enum Secrets {
     Parameters,
 }
 
-/// What a command returns of the keys of a database. That decides how the replies of several shards are combined.
+/// What a command returns of the keys of a database. That decides how the replies of several shards are
+/// combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyScan {
     /// All that match.

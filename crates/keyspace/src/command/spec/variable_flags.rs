@@ -1,4 +1,5 @@
-//! The key flags of a command at a cluster version, and for given arguments. ACL checks and `COMMAND` both use them.
+//! The key flags of a command at a cluster version, and for given arguments. ACL checks and `COMMAND` both
+//! use them.
 
 use quorate_data::level::Behaviour;
 

@@ -5,8 +5,8 @@ use crate::command::server::acl;
 
 const ACL: Family = Family::new(Group::Server, categories!(), props!(NOT_PIPELINED));
 
-const NO_ACL_FILE: &str = "Fails, as in Redis without an ACL file. Users are stored in the Raft log, and are durable when ACL \
-     SETUSER replies.";
+const NO_ACL_FILE: &str = "Fails, as in Redis without an ACL file. Users are stored in the Raft log, and are \
+     durable when ACL SETUSER replies.";
 
 /// The flags of the non-administrative subcommands.
 const OPEN: Flags = flags!(NOSCRIPT LOADING STALE);

@@ -1,4 +1,5 @@
-//! `DEBUG`. Redis has a single command of that name. Here each subcommand has its own record, which `COMMAND` does not list.
+//! `DEBUG`. Redis has a single command of that name. Here each subcommand has its own record, which `COMMAND`
+//! does not list.
 
 use super::*;
 use crate::command::server::debug;

@@ -42,7 +42,8 @@ const BY: Argument = one_of(
     ],
 );
 
-/// The destination key after `word`, if that is the last STORE or STOREDIST. Options start at index `OPTIONS`.
+/// The destination key after `word`, if that is the last STORE or STOREDIST. Options start at index
+/// `OPTIONS`.
 const fn stored_after<const OPTIONS: usize, const DISTANCES: bool>(word: &'static str) -> KeySpec {
     KeySpec {
         flags: key_flags!(OW UPDATE),

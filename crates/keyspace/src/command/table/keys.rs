@@ -202,11 +202,19 @@ pub(super) static COMMANDS: &[Command] = &[
              the source, and the command sends the key again (with REPLACE) or reports it. Not allowed in \
              MULTI or scripts.",
         ),
-    write(GENERIC, "move", 3, flags!(WRITE FAST), RENAME.change(Change::Create), Cost::ARGUMENTS, keys::move_key)
-        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
-        .props(props!(STORES_MUCH))
-        .summary("Moves a key to another database.")
-        .arguments(&[key("key", 0), arg("db", "integer")]),
+    write(
+        GENERIC,
+        "move",
+        3,
+        flags!(WRITE FAST),
+        RENAME.change(Change::Create),
+        Cost::ARGUMENTS,
+        keys::move_key,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+    .props(props!(STORES_MUCH))
+    .summary("Moves a key to another database.")
+    .arguments(&[key("key", 0), arg("db", "integer")]),
     container(GENERIC, "object", flags!(), OBJECT_SUBCOMMANDS)
         .categories(categories!())
         .since("2.2.3")
@@ -268,11 +276,19 @@ pub(super) static COMMANDS: &[Command] = &[
         .props(props!(OWN_KEYS_ONLY STORES_MUCH COPIES_KEY))
         .summary("Gives a key another name, replacing what has it.")
         .arguments(&[key("key", 0), key("newkey", 1)]),
-    write(GENERIC, "renamenx", 3, flags!(WRITE FAST), RENAME.change(Change::Create), Cost::ARGUMENTS, keys::renamenx)
-        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW INSERT))])
-        .props(props!(OWN_KEYS_ONLY STORES_MUCH COPIES_KEY))
-        .summary("Gives a key another name if nothing has it.")
-        .arguments(&[key("key", 0), key("newkey", 1)]),
+    write(
+        GENERIC,
+        "renamenx",
+        3,
+        flags!(WRITE FAST),
+        RENAME.change(Change::Create),
+        Cost::ARGUMENTS,
+        keys::renamenx,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW INSERT))])
+    .props(props!(OWN_KEYS_ONLY STORES_MUCH COPIES_KEY))
+    .summary("Gives a key another name if nothing has it.")
+    .arguments(&[key("key", 0), key("newkey", 1)]),
     write(GENERIC, "restore", -4, flags!(WRITE DENYOOM), RESTORE, Cost::METERED, dump::restore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .categories(categories!(KEYSPACE DANGEROUS))
@@ -282,8 +298,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Makes a key of a value in Redis's serialization.")
         .arguments(RESTORE_ARGUMENTS)
         .note(
-            "Each node records IDLETIME and FREQ by its own clock. Zipmaps (before Redis 2.6) are rejected, as are \
-             module values other than JSON documents, Bloom filters and cuckoo filters.",
+            "Each node records IDLETIME and FREQ by its own clock. Zipmaps (before Redis 2.6) are rejected, \
+             as are module values other than JSON documents, Bloom filters and cuckoo filters.",
         ),
     write(SERVER, "restore-asking", -4, flags!(WRITE DENYOOM ASKING), RESTORE, Cost::METERED, dump::restore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])

@@ -1,4 +1,5 @@
-//! TTLs on fields and members: the same nine commands for each of three types, and those that also read or write values.
+//! TTLs on fields and members: the same nine commands for each of three types, and those that also read or
+//! write values.
 
 use super::*;
 use crate::command::types::member_ttl;

@@ -1,7 +1,8 @@
 //! The command table, with one submodule per command group.
 //!
-//! Names, arities, flags, key positions and ACL categories are those of Redis 7.2, which clients rely on. Key flags are those of Redis 8.8.
-//! Scripts can read `COMMAND LIST` and `COMMAND DOCS`, so the order and the texts of released records must not change.
+//! Names, arities, flags, key positions and ACL categories are those of Redis 7.2, which clients rely on. Key
+//! flags are those of Redis 8.8. Scripts can read `COMMAND LIST` and `COMMAND DOCS`, so the order and the
+//! texts of released records must not change.
 
 mod acl;
 mod bitmaps;
@@ -44,8 +45,8 @@ pub fn all() -> impl Iterator<Item = &'static Command> {
     GROUPS.iter().flat_map(|family| family.iter())
 }
 
-/// The commands that only Quorate itself writes to the log or reads with. Their names start with a NUL, so that they cannot collide with a
-/// client command.
+/// The commands that only Quorate itself writes to the log or reads with. Their names start with a NUL, so
+/// that they cannot collide with a client command.
 pub fn internal() -> impl Iterator<Item = &'static Command> {
     internal::COMMANDS.iter()
 }
@@ -55,8 +56,8 @@ pub fn session_only() -> impl Iterator<Item = &'static Command> {
     sentinel::COMMANDS.iter().chain(replication::COMMANDS)
 }
 
-/// The size of a hash table that all commands and subcommands for clients fill at most half. As a constant power of two, it costs a lookup
-/// no division and no bounds check.
+/// The size of a hash table that all commands and subcommands for clients fill at most half. As a constant
+/// power of two, it costs a lookup no division and no bounds check.
 pub const HASH_BUCKETS: usize = {
     let (mut records, mut group) = (count(sentinel::COMMANDS) + count(replication::COMMANDS), 0);
     while group < GROUPS.len() {

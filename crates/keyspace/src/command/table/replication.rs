@@ -1,5 +1,5 @@
-//! The commands that a Redis replica sends to its primary. Sessions handle them, so they never enter the log and do not depend on the
-//! cluster version.
+//! The commands that a Redis replica sends to its primary. Sessions handle them, so they never enter the log
+//! and do not depend on the cluster version.
 
 use super::*;
 

@@ -83,12 +83,31 @@ pub(super) static COMMANDS: &[Command] = &[
             SCORER,
             list("load", "LOAD"),
             list("groupby", "GROUPBY"),
-            block("reduce", &[arg("function", "string").after("REDUCE"), block("arguments", COUNTED), arg("name", "string").after("AS").optional()]).optional().multiple(),
-            block("apply", &[arg("expression", "string").after("APPLY"), arg("name", "string").after("AS")]).optional().multiple(),
+            block(
+                "reduce",
+                &[
+                    arg("function", "string").after("REDUCE"),
+                    block("arguments", COUNTED),
+                    arg("name", "string").after("AS").optional(),
+                ],
+            )
+            .optional()
+            .multiple(),
+            block("apply", &[arg("expression", "string").after("APPLY"), arg("name", "string").after("AS")])
+                .optional()
+                .multiple(),
             arg("condition", "string").after("FILTER").optional(),
             list("sortby", "SORTBY"),
             LIMIT,
-            block("cursor", &[token("withcursor", "WITHCURSOR"), COUNT.after("COUNT").optional(), arg("idle-milliseconds", "integer").after("MAXIDLE").optional()]).optional(),
+            block(
+                "cursor",
+                &[
+                    token("withcursor", "WITHCURSOR"),
+                    COUNT.after("COUNT").optional(),
+                    arg("idle-milliseconds", "integer").after("MAXIDLE").optional(),
+                ],
+            )
+            .optional(),
             PARAMS,
             TIMEOUT,
             DIALECT,
@@ -120,8 +139,8 @@ pub(super) static COMMANDS: &[Command] = &[
             FIELDS,
         ])
         .note(
-            "Works in any database. FILTER, TEMPORARY, SKIPINITIALSCAN, LANGUAGE_FIELD, PAYLOAD_FIELD, PHONETIC, GEOSHAPE and SVS-VAMANA \
-             are refused. See [Search indexes](search-indexes.md).",
+            "Works in any database. FILTER, TEMPORARY, SKIPINITIALSCAN, LANGUAGE_FIELD, PAYLOAD_FIELD, \
+             PHONETIC, GEOSHAPE and SVS-VAMANA are refused. See [Search indexes](search-indexes.md).",
         ),
     container(QUERY, "ft.cursor", flags!(), CURSOR)
         .level(8)
@@ -159,7 +178,15 @@ pub(super) static COMMANDS: &[Command] = &[
             token("inorder", "INORDER").optional(),
             LANGUAGE,
             SCORER,
-            block("sortby", &[arg("field", "string"), one_of("order", &[token("asc", "ASC"), token("desc", "DESC")]).optional()]).after("SORTBY").optional(),
+            block(
+                "sortby",
+                &[
+                    arg("field", "string"),
+                    one_of("order", &[token("asc", "ASC"), token("desc", "DESC")]).optional(),
+                ],
+            )
+            .after("SORTBY")
+            .optional(),
             LIMIT,
             PARAMS,
             TIMEOUT,

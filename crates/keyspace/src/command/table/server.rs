@@ -98,11 +98,12 @@ pub(super) static COMMANDS: &[Command] = &[
         .note(
             "Has the sections and fields of Redis 7.2; fields that do not apply are 0. Quorate's own fields \
              start with `quorate_`. `used_memory` includes the in-memory part of the Raft log (most of \
-             `mem_not_counted_for_evict`). `rdb_changes_since_last_save` counts commands. The `rdb_` and `aof_` \
-             fields describe snapshots and the Raft log. The `sync_` fields describe Redis replicas. A node does not measure \
-             these, and reports 0: the fields about forks, the event loop, reply buffers and the expiry cycle, \
-             `total_reads_processed`, `total_writes_processed`, the `io_threaded_` fields, the time above `maxmemory`, the \
-             progress of a snapshot, the defragmentation of whole keys, and replication input and rates.",
+             `mem_not_counted_for_evict`). `rdb_changes_since_last_save` counts commands. The `rdb_` and \
+             `aof_` fields describe snapshots and the Raft log. The `sync_` fields describe Redis replicas. \
+             A node does not measure these, and reports 0: the fields about forks, the event loop, reply \
+             buffers and the expiry cycle, `total_reads_processed`, `total_writes_processed`, the \
+             `io_threaded_` fields, the time above `maxmemory`, the progress of a snapshot, the \
+             defragmentation of whole keys, and replication input and rates.",
         ),
     session(SERVER, "lastsave", 1, flags!(LOADING STALE FAST))
         .categories(categories!(ADMIN DANGEROUS))

@@ -62,7 +62,8 @@ pub(crate) fn setbit(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// Pads a string with zeros to at least `len` bytes, then changes it within `ranges`. Creates the key if it is missing.
+/// Pads a string with zeros to at least `len` bytes, then changes it within `ranges`. Creates the key if it
+/// is missing.
 fn change(
     ctx: &mut WriteCtx<'_>,
     key: &[u8],

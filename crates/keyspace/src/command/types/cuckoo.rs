@@ -11,7 +11,8 @@ use super::filters::{
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 
-/// A filter with this many layers refuses further commands that add items. It is the default of Redis's `cf-max-expansions`.
+/// A filter with this many layers refuses further commands that add items. It is the default of Redis's
+/// `cf-max-expansions`.
 const EXPANSIONS_MAX: usize = 32;
 /// What Redis adds to the size in CF.INFO for the filter, and for each layer.
 const FILTER_OVERHEAD_BYTES: usize = 40;

@@ -24,7 +24,8 @@ pub(super) const EXISTS: CommandError = CommandError::fixed("ERR item exists");
 pub(super) const BAD_CAPACITY: CommandError = CommandError::fixed("Bad capacity");
 pub(super) const UNKNOWN_ARGUMENT: CommandError = CommandError::fixed("Unknown argument received");
 
-/// The budget of a write. Apply cannot know the free memory, but a filter that exceeds `maxmemory` by itself can never fit.
+/// The budget of a write. Apply cannot know the free memory, but a filter that exceeds `maxmemory` by itself
+/// can never fit.
 pub(super) fn budget(ctx: &WriteCtx<'_>) -> Budget {
     // The filter is charged after it has grown, so one command may add only half of the limit.
     let bytes = filter_bytes(ctx).saturating_add(ctx.limits().bytes / 2);
@@ -91,8 +92,9 @@ impl<'a, S: Default> Add<'a, 'a, S> {
 }
 
 impl<S> Add<'_, '_, S> {
-    /// Adds the items. As in Redis, the error of a full Bloom filter ends an array. Any other error fails the whole command, so the result
-    /// of a successful one does not depend on `maxmemory`. The key is touched only if the filter changes.
+    /// Adds the items. As in Redis, the error of a full Bloom filter ends an array. Any other error fails the
+    /// whole command, so the result of a successful one does not depend on `maxmemory`. The key is touched
+    /// only if the filter changes.
     ///
     /// `plan` replies for an item, unless it fails, and returns the insertion if there is one.
     pub(super) fn run<H: Header, I>(

@@ -118,7 +118,8 @@ fn reply_point(reply: &mut Reply<'_>, point: Point) {
     }
 }
 
-/// Formats a coordinate with up to 17 decimal places, as Redis does. The standard library would need big numbers for that many digits.
+/// Formats a coordinate with up to 17 decimal places, as Redis does. The standard library would need big
+/// numbers for that many digits.
 fn format_degrees(degrees: f64, text: &mut [u8; 24]) -> &str {
     const PLACES: u32 = 17;
     const ONE: u64 = 10_u64.pow(PLACES);

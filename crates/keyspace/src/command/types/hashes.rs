@@ -50,7 +50,8 @@ fn set_pairs(ctx: &mut WriteCtx<'_>, command: &str) -> Result<usize, CommandErro
     })
 }
 
-/// Changes the hash at the first argument, creating it if needed. Publishes `event` for the fields among the following field-value pairs.
+/// Changes the hash at the first argument, creating it if needed. Publishes `event` for the fields among the
+/// following field-value pairs.
 fn change<R>(
     ctx: &mut WriteCtx<'_>,
     event: &'static str,

@@ -67,8 +67,8 @@ pub(crate) fn pfadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// `PFCOUNT key [key ...]`: a pure read. Redis caches the estimate in the string. Quorate never writes it there, but uses one that came
-/// with the value.
+/// `PFCOUNT key [key ...]`: a pure read. Redis caches the estimate in the string. Quorate never writes it
+/// there, but uses one that came with the value.
 pub(crate) fn pfcount(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let count = match ctx.args.get(1..).unwrap_or_default() {
         [key] => estimate(ctx, key)?,
@@ -91,7 +91,8 @@ fn estimate(ctx: &ReadCtx<'_>, key: &[u8]) -> Result<u64, CommandError> {
     let (keyspace, hash) = (ctx.keyspace, ctx.keyspace.hash(key));
     let Some(record) = ctx.hashed_record(hash, key) else { return Ok(0) };
     let bytes = bytes_of(record.value.as_string()?)?;
-    // A key that the current command has changed may change again under the same version, so it is not cached.
+    // A key that the current command has changed may change again under the same version, so it is not
+    // cached.
     let version = record.version();
     let settled = version <= keyspace.version();
     // Clients cannot craft colliding ids: the seed depends on the cluster's secret.

@@ -164,7 +164,8 @@ pub(crate) fn lrange(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// The first index and the length of the range from `start` to `stop` inclusive. Negative indexes count from the end.
+/// The first index and the length of the range from `start` to `stop` inclusive. Negative indexes count from
+/// the end.
 fn index_range(start: i64, stop: i64, len: usize) -> (usize, usize) {
     let len = len as i64;
     let absolute = |index: i64| if index < 0 { index.saturating_add(len) } else { index };

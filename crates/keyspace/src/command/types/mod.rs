@@ -1,4 +1,5 @@
-//! The handlers of the commands on each data type. Several types share `blocking`, `member_ttl`, `random_members` and `scan`.
+//! The handlers of the commands on each data type. Several types share `blocking`, `member_ttl`,
+//! `random_members` and `scan`.
 
 pub(crate) mod bitmaps;
 pub(crate) mod blocking;

@@ -1,7 +1,8 @@
 //! Cursors and options for SCAN, HSCAN, SSCAN and ZSCAN.
 //!
-//! Elements are scanned in hash order, and a cursor is a position in that order. A scan therefore continues on any replica, after restarts
-//! and snapshots, and despite concurrent changes. It returns every element that exists from its start to its end (R11).
+//! Elements are scanned in hash order, and a cursor is a position in that order. A scan therefore continues
+//! on any replica, after restarts and snapshots, and despite concurrent changes. It returns every element
+//! that exists from its start to its end (R11).
 
 use std::cell::Cell;
 
@@ -18,15 +19,16 @@ use crate::{command::reply::Reply, state::keyspace::Keyspace};
 /// The default number of elements that one call examines.
 const COUNT_DEFAULT: usize = 10;
 
-/// From cluster version 9 on, a position is the top 30 bits of a hash. Applications keep cursors in 32-bit integers, and Lua prints
-/// only 14 digits.
+/// From cluster version 9 on, a position is the top 30 bits of a hash. Applications keep cursors in 32-bit
+/// integers, and Lua prints only 14 digits.
 const SHORT_SHIFT: u32 = 34;
 /// Before, a position was the top 52 bits.
 const LONG_SHIFT: u32 = 12;
 /// The highest short cursor. A long one is this small only within the first 2^-22 of a scan.
 const SHORT_CURSOR_MAX: u64 = 1 << (u64::BITS - SHORT_SHIFT);
 
-/// How a cluster version turns hashes into cursors. A cursor is 0 at the start and the end of a scan, and otherwise a position plus one.
+/// How a cluster version turns hashes into cursors. A cursor is 0 at the start and the end of a scan, and
+/// otherwise a position plus one.
 #[derive(Clone, Copy, Debug)]
 pub struct CursorFormat {
     /// The bits of a hash that a position omits.
@@ -46,7 +48,8 @@ impl CursorFormat {
         (hash >> self.shift) + 1
     }
 
-    /// The hash at which a cursor continues; `None` if it is beyond all hashes. A scan that began with long cursors can continue.
+    /// The hash at which a cursor continues; `None` if it is beyond all hashes. A scan that began with long
+    /// cursors can continue.
     #[must_use]
     pub fn first_hash(self, cursor: u64) -> Option<u64> {
         let shift = if cursor > SHORT_CURSOR_MAX { LONG_SHIFT } else { self.shift };
@@ -54,7 +57,8 @@ impl CursorFormat {
     }
 }
 
-/// The position at which a scan continues. As in Redis, it is validated before the key is looked up, and the options after.
+/// The position at which a scan continues. As in Redis, it is validated before the key is looked up, and the
+/// options after.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cursor {
     number: u64,
@@ -62,8 +66,9 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    /// Parses a cursor as Redis does, with the rules of C's `strtoul`: an empty string is 0, and a sign is allowed, so -1 is the largest
-    /// number. No element has that position, so such a scan is empty and complete.
+    /// Parses a cursor as Redis does, with the rules of C's `strtoul`: an empty string is 0, and a sign is
+    /// allowed, so -1 is the largest number. No element has that position, so such a scan is empty and
+    /// complete.
     pub(crate) fn parse(text: &[u8], level: &Behaviour) -> Result<Self, CommandError> {
         const INVALID: CommandError = CommandError::fixed("ERR invalid cursor");
         let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
@@ -102,7 +107,8 @@ pub(crate) struct ScanOptions<'a> {
 }
 
 impl<'a> ScanOptions<'a> {
-    /// Parses `[MATCH pattern] [COUNT count]`. `other` gets every other option with its value, and returns whether it is valid.
+    /// Parses `[MATCH pattern] [COUNT count]`. `other` gets every other option with its value, and returns
+    /// whether it is valid.
     pub(crate) fn parse(
         args: &[&'a [u8]],
         mut other: impl FnMut(&'a [u8], &'a [u8]) -> bool,
@@ -133,7 +139,8 @@ impl<'a> ScanOptions<'a> {
         Self::parse(args, |_, _| false)
     }
 
-    /// Like `of_members`, with the flag `only_names` (NOVALUES or NOSCORES). Also returns true if the flag is absent.
+    /// Like `of_members`, with the flag `only_names` (NOVALUES or NOSCORES). Also returns true if the flag is
+    /// absent.
     pub(crate) fn of_pairs(
         mut args: &[&'a [u8]],
         only_names: &[u8],

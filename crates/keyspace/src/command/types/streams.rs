@@ -1,6 +1,6 @@
-//! Stream commands that add, trim, delete and list entries. The submodules have blocking reads (`read`), consumer groups (`groups`,
-//! `claim`, `delete`), `XINFO` (`info`), idempotent producers (`producers`), durable subscribers (`subscribe`) and change data capture
-//! (`config`).
+//! Stream commands that add, trim, delete and list entries. The submodules have blocking reads (`read`),
+//! consumer groups (`groups`, `claim`, `delete`), `XINFO` (`info`), idempotent producers (`producers`),
+//! durable subscribers (`subscribe`) and change data capture (`config`).
 
 pub(crate) mod claim;
 pub(crate) mod config;
@@ -235,8 +235,8 @@ fn trim(
     Ok(to.map(|to| Trim { to, approximate, limit }))
 }
 
-/// `XADD key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMPAUTO producer | IDMP producer number] [MAXLEN | MINID [= | ~] threshold
-/// [LIMIT count]] * | id field value [field value ...]`
+/// `XADD key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMPAUTO producer | IDMP producer number] [MAXLEN |
+/// MINID [= | ~] threshold [LIMIT count]] * | id field value [field value ...]`
 pub(crate) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     const ZERO: CommandError = CommandError::fixed("ERR The ID specified in XADD must be greater than 0-0");
     let (key, now_ms, rules, level) = (ctx.arg(1), ctx.time_ms(), ctx.rules(), ctx.keyspace.level());
@@ -293,8 +293,9 @@ pub(crate) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// The ACKED trim of an XADD skips at most this many pending entries (at cluster version 6 it examines this many entries), so that a
-/// stalled group does not slow down every XADD without bound. XTRIM has no such limit.
+/// The ACKED trim of an XADD skips at most this many pending entries (at cluster version 6 it examines this
+/// many entries), so that a stalled group does not slow down every XADD without bound. XTRIM has no such
+/// limit.
 const EXAMINED_MAX: u64 = 10_000;
 
 /// Which entries a trim may remove, if it must examine each of them.
@@ -313,7 +314,8 @@ fn charge_trimmed(ctx: &mut WriteCtx<'_>, mode: Option<Mode>, removed: u64) {
     }
 }
 
-/// Trims, and returns the number of removed entries. From cluster version 6 on, subscribers learn what they have missed.
+/// Trims, and returns the number of removed entries. From cluster version 6 on, subscribers learn what they
+/// have missed.
 fn trim_now(
     stream: &mut Stream,
     trim: &Trim,
@@ -537,13 +539,15 @@ fn note_plan(ctx: &mut WriteCtx<'_>, mode: Option<Mode>, removed: u64) {
     }
 }
 
-/// The work of passing the pending entries among those that a trim has removed. Their XADD has not paid for that.
+/// The work of passing the pending entries among those that a trim has removed. Their XADD has not paid for
+/// that.
 fn removed_steps(stream: &Stream, mode: Option<Mode>, removed: u64) -> u64 {
     let Some(Mode::Acked | Mode::DelRef) = mode else { return 0 };
     stream.groups().map(|group| removed.min(group.pending_len() as u64)).sum::<u64>() * GROUP_STEPS
 }
 
-/// The work of a trim apart from the entries that it removes. ACKED skips up to `skipped_max` pending entries, each in the groups that have it.
+/// The work of a trim apart from the entries that it removes. ACKED skips up to `skipped_max` pending
+/// entries, each in the groups that have it.
 fn trim_steps(stream: Option<&Stream>, mode: Option<Mode>, skipped_max: u64) -> u64 {
     let (Some(stream), Some(Mode::Acked | Mode::DelRef)) = (stream, mode) else { return 0 };
     let pending: usize = stream.groups().map(Group::pending_len).sum();

@@ -58,8 +58,8 @@ enum TtlOption<'a> {
 }
 
 impl<'a> TtlOption<'a> {
-    /// Parses one option. Returns true if it consumed `next`. An option may repeat, and the last one counts. Two different options are an
-    /// error.
+    /// Parses one option. Returns true if it consumed `next`. An option may repeat, and the last one counts.
+    /// Two different options are an error.
     fn take(&mut self, option: &[u8], next: Option<&'a [u8]>) -> Result<bool, CommandError> {
         let deadline = match () {
             () if option.eq_ignore_ascii_case(b"EX") => ExpiryOption::Ex,
@@ -115,7 +115,8 @@ struct SetOptions<'a> {
     condition: Option<Condition<'a>>,
     /// IFTOKEN: the token of a cache lease.
     token: Option<&'a [u8]>,
-    /// JITTER: shortens the TTL by a random amount of up to this many milliseconds, so that keys do not all expire at once.
+    /// JITTER: shortens the TTL by a random amount of up to this many milliseconds, so that keys do not all
+    /// expire at once.
     jitter_ms: u64,
     get: bool,
     lifetime: TtlOption<'a>,
@@ -183,7 +184,8 @@ impl<'a> SetOptions<'a> {
     }
 }
 
-/// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [IFTOKEN token] [JITTER ms] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
+/// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [IFTOKEN token] [JITTER
+/// ms] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(crate) fn set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
     if let [_, _, value] = ctx.args {
@@ -290,8 +292,8 @@ fn set_until(
     Ok(())
 }
 
-/// Stores a string. If its expiry time has already passed, no key remains, but notifications are published as if it had been stored and
-/// expired.
+/// Stores a string. If its expiry time has already passed, no key remains, but notifications are published as
+/// if it had been stored and expired.
 fn store(ctx: &mut WriteCtx<'_>, key: &[u8], value: &[u8], expiry: Expiry) {
     let is_over = is_expired(expiry, ctx.time_ms());
     if !is_over {

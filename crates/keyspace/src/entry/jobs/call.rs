@@ -1,7 +1,8 @@
 //! Executing the command of one job: in its shard, or in a cross-shard transaction.
 //!
-//! A command that fails changes nothing, but a script keeps what it wrote before its error. Such writes are rolled back if the job is a step of
-//! a saga, and if the job is paused for lack of a permission, because it then runs again from the beginning.
+//! A command that fails changes nothing, but a script keeps what it wrote before its error. Such writes are
+//! rolled back if the job is a step of a saga, and if the job is paused for lack of a permission, because it
+//! then runs again from the beginning.
 
 use quorate_data::types::queue::{CallResult, Job, State};
 use quorate_inject::{Bug, is_injected};
@@ -94,7 +95,8 @@ impl Keyspace {
         script_steps.saturating_add(text_steps).saturating_add(call.meter.steps(self))
     }
 
-    /// The command line of a job, and the reason if it is not admitted. Below cluster version 7 only its execution checks it.
+    /// The command line of a job, and the reason if it is not admitted. Below cluster version 7 only its
+    /// execution checks it.
     fn prepare_call(&self, job: &Job) -> (Vec<Vec<u8>>, Option<Refusal>, JobMeter) {
         let user = job.task.caller.unwrap_or_default();
         let checked_as = if is_injected(Bug::JobRunsAsWrongUser) { self.caller } else { user };
@@ -106,7 +108,8 @@ impl Keyspace {
         }
     }
 
-    /// Decides whether a job may start, and makes its user the caller (R78). Otherwise the error is its result.
+    /// Decides whether a job may start, and makes its user the caller (R78). Otherwise the error is its
+    /// result.
     fn admit_call(&mut self, call: &Call<'_>) -> Result<(), CallResult> {
         if call.args.is_empty() {
             return Err(CallResult::Failed(b"ERR the job is not a command line".to_vec()));
@@ -137,7 +140,8 @@ impl Keyspace {
         }
     }
 
-    /// Executes a job if this shard can do that alone. Also returns whether the job is left marked as running.
+    /// Executes a job if this shard can do that alone. Also returns whether the job is left marked as
+    /// running.
     fn call_here(&mut self, call: &Call<'_>) -> (CallResult, bool) {
         let may_roll_back = match self.disposition_of_line(call.args) {
             Disposition::Conflict | Disposition::Reroute => return (CallResult::CrossShard, false),
@@ -210,7 +214,8 @@ impl Keyspace {
         }
     }
 
-    /// In a cross-shard transaction: executes a job that its shard has postponed until `due_ms`, unless the job has changed since.
+    /// In a cross-shard transaction: executes a job that its shard has postponed until `due_ms`, unless the
+    /// job has changed since.
     pub(crate) fn call_cross_shard(
         &mut self,
         db: usize,

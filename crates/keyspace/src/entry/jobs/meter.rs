@@ -1,4 +1,5 @@
-//! Metering of a running job: the cost of its commands, and the statistics and audit records that a connection would report.
+//! Metering of a running job: the cost of its commands, and the statistics and audit records that a
+//! connection would report.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -58,7 +59,8 @@ impl JobMeter {
         keyspace.reports.append(&self.reports);
     }
 
-    /// Below cluster version 9: the work of the heavy commands in script steps, estimated from the sizes that their keys have now.
+    /// Below cluster version 9: the work of the heavy commands in script steps, estimated from the sizes that
+    /// their keys have now.
     pub(super) fn steps(&self, keyspace: &Keyspace) -> u64 {
         let steps = |((db, key), uses): (&Scope, &u64)| {
             let steps = match key {

@@ -1,7 +1,8 @@
 //! A job with CALL belongs to the user that added it.
 //!
-//! A paused job stores a fingerprint of its user's permissions, and is tried again when the fingerprint changes. The jobs of a deleted user
-//! are removed. Both follow from the state alone, so they also apply to a queue that arrives from another shard or from a snapshot.
+//! A paused job stores a fingerprint of its user's permissions, and is tried again when the fingerprint
+//! changes. The jobs of a deleted user are removed. Both follow from the state alone, so they also apply to a
+//! queue that arrives from another shard or from a snapshot.
 
 use quorate_data::types::queue::{CallResult, Job, Queue};
 use quorate_data::value::Value;
@@ -46,7 +47,8 @@ impl Keyspace {
         self.level().owns_jobs && self.orphans(queue).chain(self.resumable(queue)).next().is_some()
     }
 
-    /// Removes and resumes up to `room` jobs of a queue, as part of the command in progress, and deducts them from `room`.
+    /// Removes and resumes up to `room` jobs of a queue, as part of the command in progress, and deducts them
+    /// from `room`.
     pub(in crate::entry) fn apply_user_changes(&mut self, db: usize, key: &[u8], room: &mut usize) {
         let Some(queue) = self.queue(db, key) else { return };
         let orphans: Vec<u64> = self.orphans(queue).take(*room).collect();
@@ -63,7 +65,8 @@ impl Keyspace {
 
     /// Removes the first [`CHANGES_MAX`] jobs of deleted users, as part of ACL DELUSER.
     pub(crate) fn remove_jobs_of_deleted_users(&mut self) {
-        // A cross-shard transaction executes the command again in every shard, which it has locked as a whole.
+        // A cross-shard transaction executes the command again in every shard, which it has locked as a
+        // whole.
         if !self.level().owns_jobs || self.access_set.is_some() {
             return;
         }
@@ -91,7 +94,8 @@ impl Keyspace {
         self.timers.owners.count(user, shard) + count > self.settings.user_jobs_max
     }
 
-    /// Whether the caller may make a job run again. A job of another user needs a caller that could execute its command itself.
+    /// Whether the caller may make a job run again. A job of another user needs a caller that could execute
+    /// its command itself.
     pub(crate) fn may_retry(&self, job: &Job) -> bool {
         if !self.level().owns_jobs || job.task.caller.is_none_or(|owner| owner == self.caller) {
             return true;
@@ -107,7 +111,8 @@ impl Keyspace {
         !resolve_any(unwrap_once(&args)).is_some_and(is_indirect) || self.caller_has_all_keys()
     }
 
-    /// Whether the caller may move a queue to another database, where the commands of its jobs meet other keys.
+    /// Whether the caller may move a queue to another database, where the commands of its jobs meet other
+    /// keys.
     pub(crate) fn may_move(&self, queue: &Queue) -> bool {
         !self.level().owns_jobs
             || self.caller_has_all_keys()

@@ -1,5 +1,5 @@
-//! Due jobs whose commands need other shards or locked keys. The leader of the shard executes them one at a time, each in a cross-shard
-//! transaction. Users are served round-robin, and so are the queues of each user.
+//! Due jobs whose commands need other shards or locked keys. The leader of the shard executes them one at a
+//! time, each in a cross-shard transaction. Users are served round-robin, and so are the queues of each user.
 //!
 //! This is not replicated state: a job that is dropped here is due again a second later.
 

@@ -1,8 +1,9 @@
 //! Which due jobs an entry executes.
 //!
-//! All jobs of an entry share one budget, counted in script steps. The budget is divided equally between the users with due jobs, and each
-//! user's share between its queues. A job is never interrupted, so one job can use up the whole budget. Therefore the first user and its
-//! first queue change from entry to entry. Both follow from the index of the entry, so a snapshot needs no cursor.
+//! All jobs of an entry share one budget, counted in script steps. The budget is divided equally between the
+//! users with due jobs, and each user's share between its queues. A job is never interrupted, so one job can
+//! use up the whole budget. Therefore the first user and its first queue change from entry to entry. Both
+//! follow from the index of the entry, so a snapshot needs no cursor.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +42,8 @@ impl Budget {
         self.left = self.left.saturating_sub(steps.max(self.least));
     }
 
-    /// What is left after one of `parties` equal shares of `amount` is spent. A share is enough to start one job.
+    /// What is left after one of `parties` equal shares of `amount` is spent. A share is enough to start one
+    /// job.
     fn after_share(&self, amount: u64, parties: usize) -> u64 {
         self.left.saturating_sub((amount / parties as u64).max(1))
     }
@@ -100,7 +102,8 @@ impl Keyspace {
         }
     }
 
-    /// Cluster version 6: executes due jobs of one queue until the entry has executed [`CALLS_MAX`], whatever they cost.
+    /// Cluster version 6: executes due jobs of one queue until the entry has executed [`CALLS_MAX`], whatever
+    /// they cost.
     pub(in crate::entry) fn call_without_budget(
         &mut self,
         (db, key): &DbKey,

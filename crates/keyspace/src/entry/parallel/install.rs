@@ -1,7 +1,7 @@
 //! Installs the result of a speculative element in the real keyspace.
 //!
-//! Each change goes through the primitive that made it. Snapshots, WATCH, blocked clients and the digest therefore see what serial
-//! execution would have shown them.
+//! Each change goes through the primitive that made it. Snapshots, WATCH, blocked clients and the digest
+//! therefore see what serial execution would have shown them.
 
 use quorate_inject::{Bug, is_injected};
 
@@ -29,7 +29,8 @@ impl Keyspace {
         self.events.extend(result.events);
         self.counters.looked_up(result.lookups.0, result.lookups.1);
         self.scripts.lines.append(&mut result.lines);
-        // A read must be ordered among the changes of the real keyspace, or its client would miss an invalidation (R125).
+        // A read must be ordered among the changes of the real keyspace, or its client would miss an
+        // invalidation (R125).
         let position = |at: u64| match is_injected(Bug::SpeculativeReadMisordered) {
             false => (changes + (at - result.changes_before)).min(self.events.changes()),
             true => u64::MAX,
@@ -38,7 +39,8 @@ impl Keyspace {
         progress.replies = chain_replies(progress.replies, result.reply_hash);
     }
 
-    /// Repeats the writes. Their versions are shifted from those of the scratch keyspace to the next ones here (R121).
+    /// Repeats the writes. Their versions are shifted from those of the scratch keyspace to the next ones
+    /// here (R121).
     fn repeat(&mut self, Writes { keys, changes, scripts }: Writes, (first, last): (u64, u64)) {
         let before = self.meta.version;
         for (position, version, change) in changes {

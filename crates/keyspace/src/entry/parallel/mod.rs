@@ -4,9 +4,10 @@
 //! plan ─▶ speculate (all cores) ─▶ install (this thread, in log order)
 //! ```
 //!
-//! Consecutive elements that name all their keys form a *run*. Elements of a run that share a key form a *task*. A worker thread executes
-//! a task on copies of its keys, which cost constant time, and records the writes and replies. The keyspace does not change meanwhile. Then
-//! the results are installed one element after the other. From the first element whose result is invalid, the run is executed serially.
+//! Consecutive elements that name all their keys form a *run*. Elements of a run that share a key form a
+//! *task*. A worker thread executes a task on copies of its keys, which cost constant time, and records the
+//! writes and replies. The keyspace does not change meanwhile. Then the results are installed one element
+//! after the other. From the first element whose result is invalid, the run is executed serially.
 //!
 //! | module | contents |
 //! |---|---|
@@ -39,8 +40,8 @@ pub const RUN_MAX: usize = 256;
 
 /// The threads that execute tasks. No reply and no state depends on them.
 pub trait Workers {
-    /// Calls `task` with each number below `tasks`, in any order and on any threads with a stack of [`STACK_BYTES`](crate::STACK_BYTES).
-    /// Returns when all calls have returned.
+    /// Calls `task` with each number below `tasks`, in any order and on any threads with a stack of
+    /// [`STACK_BYTES`](crate::STACK_BYTES). Returns when all calls have returned.
     fn run(&self, tasks: usize, task: &(dyn Fn(usize) + Sync));
 
     /// The length of the shortest run that is worth waking other threads for.
@@ -75,7 +76,8 @@ impl Keyspace {
             && !self.is_metadata_only()
     }
 
-    /// Applies a run from the start of `reader` in parallel, if there is one. Returns how many of the next elements to apply serially.
+    /// Applies a run from the start of `reader` in parallel, if there is one. Returns how many of the next
+    /// elements to apply serially.
     pub(super) fn apply_parallel(
         &mut self,
         reader: &mut BatchReader<'_>,
@@ -129,7 +131,8 @@ impl Keyspace {
                 self.serve_blocked(&progress.unblock_context(), &mut progress.replies, host);
             }
             progress.commands += 1;
-            // A blocked client may have changed keys that later elements have read (R123). Those also ran with enough memory.
+            // A blocked client may have changed keys that later elements have read (R123). Those also ran
+            // with enough memory.
             if is_short || serves && !is_injected(Bug::SpeculationIgnoresBlockedClient) {
                 break;
             }

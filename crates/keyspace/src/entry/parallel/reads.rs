@@ -1,4 +1,5 @@
-//! Executes reads on several threads. They share the keyspace, which cannot change while it is borrowed (R122).
+//! Executes reads on several threads. They share the keyspace, which cannot change while it is borrowed
+//! (R122).
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,7 +27,8 @@ pub struct ParallelRead<'a> {
 }
 
 impl Keyspace {
-    /// Executes reads in parallel. A read has no result if its reply is large or needs a later log time; the caller then executes it.
+    /// Executes reads in parallel. A read has no result if its reply is large or needs a later log time; the
+    /// caller then executes it.
     pub fn read_parallel(
         &self,
         reads: &[ParallelRead<'_>],
@@ -40,7 +42,8 @@ impl Keyspace {
                 return;
             }
             let ParallelRead { user, db, ref args, seed, format } = reads[at];
-            // The keys are always recorded: a client may have turned tracking on since the last entry set the keyspace's interest.
+            // The keys are always recorded: a client may have turned tracking on since the last entry set the
+            // keyspace's interest.
             let mut recorder = Recorder::new(Some(format), true, now_ns);
             let mut outcome = ReadOutcome::Done;
             recorder.write(&mut |reply| outcome = self.read_as_user(user, db, args, now_ms, seed, reply));

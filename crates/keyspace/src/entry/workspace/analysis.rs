@@ -84,7 +84,8 @@ impl Needs {
         self.keys.extend(positions.unwrap_or_default().iter().map(|at| Box::from(args[*at])));
     }
 
-    /// The shard that stores the result of each ONCE command: that of its first key, where a retry looks for it.
+    /// The shard that stores the result of each ONCE command: that of its first key, where a retry looks for
+    /// it.
     pub(super) fn numbers(&self, slot_map: &SlotMap) -> BTreeMap<(u64, u64), usize> {
         let shard = |key: &Option<Box<[u8]>>| key.as_ref().map_or(0, |key| slot_map.shard_of(key));
         self.numbers.iter().map(|(number, key)| (*number, shard(key))).collect()

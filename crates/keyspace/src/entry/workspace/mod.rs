@@ -1,17 +1,19 @@
 //! The workspace, in which cross-shard commands and transactions run.
 //!
-//! Each shard is a separate [`Keyspace`] with its own log. A workspace is a small extra keyspace with clones of the keys that a command or
-//! a transaction needs. Those keys do not change in their shards meanwhile. The command runs in the workspace as it would in any keyspace.
-//! That yields its reply, and for each shard the writes (steps) that have the same effect there.
+//! Each shard is a separate [`Keyspace`] with its own log. A workspace is a small extra keyspace with clones
+//! of the keys that a command or a transaction needs. Those keys do not change in their shards meanwhile. The
+//! command runs in the workspace as it would in any keyspace. That yields its reply, and for each shard the
+//! writes (steps) that have the same effect there.
 //!
 //! ```text
 //! begin ─▶ run ─▶ keys missing? lock them, load them, run again
 //!              ─▶ the reply, and the writes for each shard ─▶ clear
 //! ```
 //!
-//! `analysis` finds the keys that commands name. `remote_read` fetches small values from a shard that this node does not host, and
-//! `remote_calls` executes commands on the large ones.
-//! `view_reads` executes the reads of `QUORATE SNAPSHOT`, and `search_reads` the transactions and scripts that search.
+//! `analysis` finds the keys that commands name. `remote_read` fetches small values from a shard that this
+//! node does not host, and `remote_calls` executes commands on the large ones.
+//! `view_reads` executes the reads of `QUORATE SNAPSHOT`, and `search_reads` the transactions and scripts
+//! that search.
 
 pub(crate) mod analysis;
 mod remote_calls;
@@ -95,9 +97,11 @@ struct Loaded {
 pub struct RunResult {
     /// Keys that the run needs but that are not loaded. There is no reply yet: load them and run again.
     pub missing: Vec<Vec<u8>>,
-    /// The run depends on all keys. There is no reply yet: lock all shards, load them if required, and run again.
+    /// The run depends on all keys. There is no reply yet: lock all shards, load them if required, and run
+    /// again.
     pub needs_all: Option<AllKeys>,
-    /// The run needs answers, values or a listing for its [`RemoteKeys`](crate::RemoteKeys). There is no reply yet: get them and run again.
+    /// The run needs answers, values or a listing for its [`RemoteKeys`](crate::RemoteKeys). There is no
+    /// reply yet: get them and run again.
     pub needs_remote: bool,
     /// The writes exceed their limit. There is no reply, and nothing to commit.
     pub is_too_large: bool,
@@ -112,7 +116,8 @@ pub struct RunResult {
 pub struct BlockedCommand {
     /// The timeout in milliseconds; 0 means none.
     pub timeout_ms: u64,
-    /// The command line to retry. For example, `$` in XREAD is replaced by the last ID at the time of the first run.
+    /// The command line to retry. For example, `$` in XREAD is replaced by the last ID at the time of the
+    /// first run.
     pub line: Vec<Vec<u8>>,
     /// The keys that it blocks on.
     pub keys: Vec<Vec<u8>>,
@@ -152,7 +157,8 @@ impl Workspace {
         }
     }
 
-    /// Resets the workspace for these commands or transactions, which may start with `\0listeners`. Watched keys are checked elsewhere.
+    /// Resets the workspace for these commands or transactions, which may start with `\0listeners`. Watched
+    /// keys are checked elsewhere.
     pub fn begin(&mut self, slot_map: Arc<SlotMap>, elements: &[Element<'_>]) {
         self.clear();
         self.needs = Needs::of(elements);
@@ -165,7 +171,8 @@ impl Workspace {
         self.payload = batch.finish(&Header::default());
     }
 
-    /// Loads a key from its shard, in all databases, or records that it does not exist. Of a remote key it loads no value.
+    /// Loads a key from its shard, in all databases, or records that it does not exist. Of a remote key it
+    /// loads no value.
     pub fn load(&mut self, shard: &Keyspace, key: &[u8]) {
         if !self.access_set().mark_loaded(key) {
             return;
@@ -191,7 +198,8 @@ impl Workspace {
         self.access_set().all_locked = true;
     }
 
-    /// Lets KEYS, SCAN and DBSIZE ask for a [listing](crate::RemoteKeys::take_listing_query) instead of all keys.
+    /// Lets KEYS, SCAN and DBSIZE ask for a [listing](crate::RemoteKeys::take_listing_query) instead of all
+    /// keys.
     pub fn offer_listings(&mut self) {
         self.access_set().offers_listings = true;
     }
@@ -233,10 +241,11 @@ impl Workspace {
         }
     }
 
-    /// Executes the commands like a log entry, with the current settings, users, scripts and functions of the `coordinator` shard. Only the
-    /// time, the seed and the memory and replica flags of the header are used.
+    /// Executes the commands like a log entry, with the current settings, users, scripts and functions of the
+    /// `coordinator` shard. Only the time, the seed and the memory and replica flags of the header are used.
     ///
-    /// The replies that the host gets are valid only if nothing is missing. The host is not notified of a command that blocks.
+    /// The replies that the host gets are valid only if nothing is missing. The host is not notified of a
+    /// command that blocks.
     pub fn run(&mut self, coordinator: &Keyspace, header: &Header, host: &mut dyn Host) -> RunResult {
         let access_set = self.keyspace.access_set.get_or_insert_default();
         let missing: BTreeSet<_> = self.needs.keys.iter().filter(|key| !access_set.is_loaded(key)).collect();
@@ -299,7 +308,8 @@ impl Workspace {
         self.keyspace.take_reports()
     }
 
-    /// Drops all loaded values. While the workspace shares them, they take memory and make writes in their shards slower.
+    /// Drops all loaded values. While the workspace shares them, they take memory and make writes in their
+    /// shards slower.
     pub fn clear(&mut self) {
         self.loaded = Loaded::default();
         self.access_set().loaded_expiries = Vec::new();
@@ -461,7 +471,8 @@ impl Host for RunHost<'_> {
 }
 
 impl Keyspace {
-    /// Whether an element involves scripts or index definitions that this shard may lack. Every node has all of them in shard 0.
+    /// Whether an element involves scripts or index definitions that this shard may lack. Every node has all
+    /// of them in shard 0.
     #[must_use]
     pub fn lacks_scripts(&self, element: &Element<'_>) -> bool {
         let asks = |args: &[&[u8]]| {

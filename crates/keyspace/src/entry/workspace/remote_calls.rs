@@ -1,5 +1,5 @@
-//! The two workspaces of a transaction with [remote keys](crate::state::transactions::remote_keys): that of the gateway node makes calls, and a temporary
-//! one on the leader of a shard answers them.
+//! The two workspaces of a transaction with [remote keys](crate::state::transactions::remote_keys): that of
+//! the gateway node makes calls, and a temporary one on the leader of a shard answers them.
 
 use super::{TERM, Workspace};
 use crate::entry::apply::NoHost;
@@ -11,7 +11,8 @@ use crate::state::transactions::remote_keys::RemoteKeys;
 use crate::state::transactions::remote_keys::messages::{CallInputs, RemoteAnswers, RemoteCalls};
 
 impl Workspace {
-    /// Exchanges the remote keys of the workspace: after [`Self::begin`] to set them, and after the run to take them back.
+    /// Exchanges the remote keys of the workspace: after [`Self::begin`] to set them, and after the run to
+    /// take them back.
     pub fn swap_remote_keys(&mut self, remote: &mut RemoteKeys) {
         std::mem::swap(&mut self.access_set().remote, remote);
     }
@@ -32,7 +33,8 @@ impl Workspace {
 }
 
 impl Keyspace {
-    /// Answers the calls of a transaction that has locked their keys. Nothing changes here. `memory` describes the free memory of this node.
+    /// Answers the calls of a transaction that has locked their keys. Nothing changes here. `memory`
+    /// describes the free memory of this node.
     #[must_use]
     pub fn answer_remote_calls(&self, request: &RemoteCalls, memory: MemoryStamp) -> RemoteAnswers {
         let CallInputs { time_ms, memory_short, few_replicas, ref slot_map, ref captures } = request.inputs;

@@ -1,5 +1,5 @@
-//! Remote reads: the data that a workspace needs from a shard that its node does not host. It is sent as the snapshot of a state with only
-//! those keys.
+//! Remote reads: the data that a workspace needs from a shard that its node does not host. It is sent as the
+//! snapshot of a state with only those keys.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,8 +10,8 @@ use crate::state::sharding::slot_map::SlotMap;
 use crate::state::storage::table::Record;
 use crate::state::transactions::remote_keys::messages::LargeValue;
 
-/// A request for keys and ONCE results. Settings and users are always included. Scripts and index definitions are not, because
-/// shard 0 has them.
+/// A request for keys and ONCE results. Settings and users are always included. Scripts and index definitions
+/// are not, because shard 0 has them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RemoteRead {
     /// `None` means all keys.
@@ -22,7 +22,8 @@ pub struct RemoteRead {
 }
 
 impl RemoteRead {
-    /// A request for these elements with the given keys, or with all keys. The values may take at most `bytes_max`.
+    /// A request for these elements with the given keys, or with all keys. The values may take at most
+    /// `bytes_max`.
     #[must_use]
     pub fn new(elements: &[Element<'_>], keys: Option<Vec<Vec<u8>>>, bytes_max: usize) -> Self {
         let numbers = Needs::of(elements).numbers(&SlotMap::default()).into_keys().collect();
@@ -37,8 +38,8 @@ impl RemoteRead {
 }
 
 impl Keyspace {
-    /// Like [`Self::remote_read`], but leaves out the keys whose values exceed `value_bytes_max`, and lists them. `time_ms` is the time of the
-    /// transaction.
+    /// Like [`Self::remote_read`], but leaves out the keys whose values exceed `value_bytes_max`, and lists
+    /// them. `time_ms` is the time of the transaction.
     #[must_use]
     pub fn remote_read_of_small(
         &self,
@@ -82,7 +83,8 @@ impl Keyspace {
         }
     }
 
-    /// Adds the keys of an earlier remote read of the same shard to this one. They must not have changed in between.
+    /// Adds the keys of an earlier remote read of the same shard to this one. They must not have changed in
+    /// between.
     pub fn add_earlier_read(&mut self, mut earlier: Self) {
         // The earlier read may have many more keys.
         std::mem::swap(&mut self.databases, &mut earlier.databases);

@@ -1,5 +1,5 @@
-//! Read-only transactions and scripts that search. The workspace loads their keys from the current state of all logs, which is the state
-//! that the node's indexes reflect.
+//! Read-only transactions and scripts that search. The workspace loads their keys from the current state of
+//! all logs, which is the state that the node's indexes reflect.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,11 +17,12 @@ use crate::entry::batch::{Element, Header, Watch};
 use crate::state::keyspace::Keyspace;
 
 impl Workspace {
-    /// Executes a read-only script or transaction once, on all logs from log 0 on, which must be at a consistent cut. Returns the sources
-    /// that the caller must add to the script cache.
+    /// Executes a read-only script or transaction once, on all logs from log 0 on, which must be at a
+    /// consistent cut. Returns the sources that the caller must add to the script cache.
     ///
     /// # Errors
-    /// If a key belongs to another region, or too many keys would have to be loaded. The caller must discard what the host has received.
+    /// If a key belongs to another region, or too many keys would have to be loaded. The caller must discard
+    /// what the host has received.
     pub fn read_with_searches(
         &mut self,
         logs: &[&Keyspace],

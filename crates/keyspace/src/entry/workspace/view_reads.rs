@@ -1,5 +1,5 @@
-//! Reads in a [read view](ReadView). The workspace loads the keys from the view, and executes the commands at the view's time with the
-//! current users and scripts (R186).
+//! Reads in a [read view](ReadView). The workspace loads the keys from the view, and executes the commands at
+//! the view's time with the current users and scripts (R186).
 
 use quorate_data::error::CommandError;
 
@@ -18,7 +18,8 @@ impl Workspace {
     /// Executes a read-only command or transaction once, in the views of all logs from log 0 on.
     ///
     /// # Errors
-    /// If the view is no longer kept, or too many keys would have to be loaded. The caller must discard what the host has received.
+    /// If the view is no longer kept, or too many keys would have to be loaded. The caller must discard what
+    /// the host has received.
     pub fn read_in_view(
         &mut self,
         views: &[(&Keyspace, &ReadView)],

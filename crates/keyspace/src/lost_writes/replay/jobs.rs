@@ -1,6 +1,7 @@
 //! Keeps a lost acknowledgement from removing a job that a client has requested again since the fork.
 //!
-//! `QADD … REPLACE` with the same payload changes only the due time of a job, so the merge of a queue takes it for the same attempt.
+//! `QADD … REPLACE` with the same payload changes only the due time of a job, so the merge of a queue takes
+//! it for the same attempt.
 
 use std::io;
 
@@ -86,7 +87,8 @@ pub(super) fn conflicts(
         .collect())
 }
 
-/// The jobs that the cluster still has with the same number of attempts, and whether each has another due time.
+/// The jobs that the cluster still has with the same number of attempts, and whether each has another due
+/// time.
 fn open_jobs<'a>(
     cluster: &mut dyn Connection,
     jobs: &'a [EndedJob],

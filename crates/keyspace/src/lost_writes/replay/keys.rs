@@ -1,11 +1,12 @@
 //! Finds out whether the cluster has changed a key since the fork.
 //!
-//! A key is compared with its base in the file until the replay writes it. That transaction stores a *stamp* of the result, which takes
-//! the place of the base, also in a later run.
+//! A key is compared with its base in the file until the replay writes it. That transaction stores a *stamp*
+//! of the result, which takes the place of the base, also in a later run.
 //!
-//! An equal value is not enough: the node must also show, by keyspace versions, that no client has written or deleted the key since then.
-//! A script cannot read versions. So the stamps of one transaction form a *generation*, whose version is that of the hash of stamps. The
-//! next transaction stores that version before it changes the hash.
+//! An equal value is not enough: the node must also show, by keyspace versions, that no client has written or
+//! deleted the key since then. A script cannot read versions. So the stamps of one transaction form a
+//! *generation*, whose version is that of the hash of stamps. The next transaction stores that version before
+//! it changes the hash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -228,7 +229,8 @@ pub(super) fn compare(
                     Some((log, version)) if log == versions.log => {
                         versions.is_untouched_since(version.parse().unwrap_or(0), is_gone)
                     }
-                    // The stamp is in another log. Without a known fork, the key is one that the replay has created.
+                    // The stamp is in another log. Without a known fork, the key is one that the replay has
+                    // created.
                     _ => *expected.fork == Fork::Unknown,
                 };
                 is_untouched && (is_gone || (stamp.expiry, stamp.sha) == (expiry, &sha))

@@ -1,10 +1,11 @@
 //! Decides which lost writes a replay applies (R196). The rule is the same for both translators.
 //!
-//! A write applies if the cluster has changed none of its checked keys and definitions since the fork, and if it depends on no withheld
-//! write. Any other write is *withheld*, and applies only on request.
+//! A write applies if the cluster has changed none of its checked keys and definitions since the fork, and if
+//! it depends on no withheld write. Any other write is *withheld*, and applies only on request.
 //!
-//! [`Planner::plan`] watches the keys of a batch before it compares them, so the transaction of the batch aborts if a client writes one in
-//! between. That transaction also updates the state from which a later run continues: a hash of stamps, and a set of withheld writes.
+//! [`Planner::plan`] watches the keys of a batch before it compares them, so the transaction of the batch
+//! aborts if a client writes one in between. That transaction also updates the state from which a later run
+//! continues: a hash of stamps, and a set of withheld writes.
 //!
 //! | module | contents |
 //! |---|---|
@@ -73,7 +74,8 @@ pub struct Options {
 pub enum Decision {
     /// It is sent.
     Apply,
-    /// The cluster has executed its ONCE request. Only the script of that request is sent, which notes that its additions are skipped.
+    /// The cluster has executed its ONCE request. Only the script of that request is sent, which notes that
+    /// its additions are skipped.
     Retried,
     /// It waits for the operator, for these reasons.
     Withhold(Vec<String>),
@@ -131,7 +133,8 @@ pub struct Planner {
     had_withheld: bool,
     effects: WithheldEffects,
     retries: Retries,
-    /// The keys that were found changed, with their values then. They are not watched again, so a busy key cannot stall the replay.
+    /// The keys that were found changed, with their values then. They are not watched again, so a busy key
+    /// cannot stall the replay.
     changed: BTreeMap<DbKey, Found>,
     /// The plans since the last executed one.
     aborts: usize,
@@ -221,7 +224,8 @@ impl Planner {
         self.retries.ask(cluster)
     }
 
-    /// The keys that hold the state. They must be deleted before the first run, and may be once no write is withheld.
+    /// The keys that hold the state. They must be deleted before the first run, and may be once no write is
+    /// withheld.
     #[must_use]
     pub fn state_keys(&self) -> Words {
         words(&[&self.stamps_key, &self.withheld_key])
@@ -268,7 +272,8 @@ impl Planner {
                 Role::ResumesTtl if ttls.has_key_of(write) => Decision::Omit,
                 Role::DeletesSkipped if withheld_count > 0 => Decision::Omit,
                 Role::DeletesSkipped | Role::ResumesTtl => Decision::Apply,
-                // In a file of release 0.2.0, a retried request repeats the effects that earlier writes would have overwritten.
+                // In a file of release 0.2.0, a retried request repeats the effects that earlier writes would
+                // have overwritten.
                 Role::Effect
                     if self.retries.contains(number) && (write.source.is_some() || needed.is_none()) =>
                 {
@@ -419,7 +424,10 @@ impl Planner {
         for (name, base) in &write.definitions {
             let is_protected = name.starts_with(USER) || name.starts_with(SETTING);
             if !self.watch_definition(cluster, name)? && (is_protected || name.starts_with(LIBRARY)) {
-                reasons.push(format!("only cluster version 9 can watch {name}: complete the upgrade, or use --overwrite while nobody changes it"));
+                reasons.push(format!(
+                    "only cluster version 9 can watch {name}: complete the upgrade, or use \
+                     --overwrite while nobody changes it"
+                ));
             }
 
             let Some(current) = changed_definition(cluster, name, *base)? else { continue };
@@ -451,7 +459,8 @@ impl Planner {
         Ok(Decision::Withhold(reasons))
     }
 
-    /// Makes the transaction abort if a definition changes from now on. Returns false below cluster version 9.
+    /// Makes the transaction abort if a definition changes from now on. Returns false below cluster
+    /// version 9.
     fn watch_definition(&self, cluster: &mut dyn Connection, name: &str) -> io::Result<bool> {
         if is_injected(Bug::ReplayDoesNotWatchDefinitions) {
             return Ok(true);
@@ -473,7 +482,8 @@ impl Planner {
             words(&[b"SADD", &self.withheld_key, format!("{DROPPED_PREFIX}{number}").as_bytes()])
         };
         let mark_changed = |at: &DbKey| words(&[b"HSET", &self.stamps_key, &stamp_field(at), CHANGED]);
-        // A later run may take a key that may be new for unchanged. If a write creates it meanwhile, it differs from its base.
+        // A later run may take a key that may be new for unchanged. If a write creates it meanwhile, it
+        // differs from its base.
         plan.before.extend(
             found
                 .iter()

@@ -1,4 +1,5 @@
-//! What a node tells a replay beyond ordinary reads: the forms `KEY`, `DEFINITION`, `WATCH` and `REQUEST` of `QUORATE DIGEST`.
+//! What a node tells a replay beyond ordinary reads: the forms `KEY`, `DEFINITION`, `WATCH` and `REQUEST` of
+//! `QUORATE DIGEST`.
 
 use quorate_data::error::CommandError;
 
@@ -17,7 +18,8 @@ const NOT_ADMIN: CommandError =
     CommandError::fixed("NOPERM this form of QUORATE DIGEST needs the permission for ACL SETUSER");
 
 impl Keyspace {
-    /// Answers the words after `QUORATE DIGEST`. Returns false if they are another form. `logs` are all logs of this node.
+    /// Answers the words after `QUORATE DIGEST`. Returns false if they are another form. `logs` are all logs
+    /// of this node.
     ///
     /// # Errors
     /// If the user is no administrator, or a number is invalid.
@@ -60,7 +62,8 @@ impl Keyspace {
         Ok(true)
     }
 
-    /// Whether a client has executed a request on this timeline. A replay of it does not count. `None` if that is unknown.
+    /// Whether a client has executed a request on this timeline. A replay of it does not count. `None` if
+    /// that is unknown.
     fn has_retry(&self, session: u64, n: u64, hash: u64) -> Option<bool> {
         let sessions = &self.meta.sessions;
         // Below cluster version 8, only the memory of this node has the requests after a fork.
@@ -81,7 +84,8 @@ impl Keyspace {
         keys.find(|key| self.owns(key))
     }
 
-    /// Replies with the fields of [`super::keys::Versions`], or with null if this node does not have the key as it is.
+    /// Replies with the fields of [`super::keys::Versions`], or with null if this node does not have the key
+    /// as it is.
     fn reply_versions(&self, logs: &[&Self], fork: &Fork, db: usize, key: &[u8], reply: &mut Reply<'_>) {
         let is_merging = self.regions().is_some_and(|regions| regions.installing.is_some());
         if db >= self.databases() || self.is_metadata_only() || !self.owns(key) || is_merging {

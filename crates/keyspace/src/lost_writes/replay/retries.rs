@@ -1,7 +1,7 @@
 //! The ONCE requests of a file that their clients have retried in the cluster.
 //!
-//! A retry has run before the lost writes that preceded its request, so those could undo it. A comparison of keys does not show that: a
-//! retried DEL changes nothing if only a lost write has created its key.
+//! A retry has run before the lost writes that preceded its request, so those could undo it. A comparison of
+//! keys does not show that: a retried DEL changes nothing if only a lost write has created its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -20,7 +20,8 @@ const SELECT: &[u8] = b"redis.call('SELECT', ARGV[#ARGV]) ";
 pub(super) struct RestoredTtls(BTreeMap<DbKey, EarlierTtl>);
 
 impl RestoredTtls {
-    /// `is_as_found` tells whether a key is as this write has found it. Otherwise a client may have set what looks like an extended TTL.
+    /// `is_as_found` tells whether a key is as this write has found it. Otherwise a client may have set what
+    /// looks like an extended TTL.
     pub(super) fn note_unapplied(&mut self, write: &Footprint, is_as_found: impl Fn(&DbKey) -> bool) {
         for (at, ttl) in &write.earlier_ttls {
             if matches!(ttl, EarlierTtl::Suspended(_)) || is_as_found(at) {

@@ -1,6 +1,7 @@
 //! Finds what a key was before its first void write.
 //!
-//! A cut-off region cannot fold its writes, so the history of the key still has that value. After a long partition the checkpoint has it.
+//! A cut-off region cannot fold its writes, so the history of the key still has that value. After a long
+//! partition the checkpoint has it.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,8 @@ impl Bases {
     }
 }
 
-/// The key as the writes of a changeset have found it. `written_ms` is the time of its first void effect, if it has one.
+/// The key as the writes of a changeset have found it. `written_ms` is the time of its first void effect, if
+/// it has one.
 fn find(keyspace: &Keyspace, (db, key): &DbKey, header: &Header, written_ms: Option<u64>) -> Option<Base> {
     let (live, checkpoint) =
         keyspace.regions().filter(|_| *db < keyspace.databases())?.histories_as_member()?;

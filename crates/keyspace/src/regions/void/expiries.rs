@@ -1,7 +1,8 @@
 //! The last expiry time that each key and member got in void changesets.
 //!
-//! An earlier one may have passed by the time of the replay. So a write with a TTL uses the last expiry time of its *lifetime*, which lasts until the
-//! key or member is deleted, is replaced or expires. A key keeps a longer TTL until the write that shortens it, which may be withheld.
+//! An earlier one may have passed by the time of the replay. So a write with a TTL uses the last expiry time
+//! of its *lifetime*, which lasts until the key or member is deleted, is replaced or expires. A key keeps a
+//! longer TTL until the write that shortens it, which may be withheld.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! Turns the void changesets of a removed region into the commands of a lost-writes file (R160).
 //!
-//! The target has received other writes meanwhile, so a command changes as little as possible. Each write has a footprint, to which
-//! [`crate::lost_writes::replay`] applies the same rule as to the writes of a lost timeline.
+//! The target has received other writes meanwhile, so a command changes as little as possible. Each write has
+//! a footprint, to which [`crate::lost_writes::replay`] applies the same rule as to the writes of a lost
+//! timeline.
 
 mod bases;
 mod expiries;
@@ -72,11 +73,13 @@ pub struct VoidWrites {
 /// What the void effects have done to a key.
 #[derive(Default)]
 struct ChangedKey {
-    /// The expiry time of its contents from before them. 0 if it had none, or if they have replaced the contents.
+    /// The expiry time of its contents from before them. 0 if it had none, or if they have replaced the
+    /// contents.
     old_ms: u64,
     /// Whether the end of the file restores it if it has expired, once that is known.
     is_restored: Option<bool>,
-    /// The expiry time of the whole value that the file has written so far, or 0, and whether that write had a condition.
+    /// The expiry time of the whole value that the file has written so far, or 0, and whether that write had
+    /// a condition.
     written: Option<(u64, bool)>,
 }
 
@@ -91,7 +94,8 @@ fn restore_if_expired(keyspace: &Keyspace, db: usize, key: &[u8], old_ms: u64) -
 }
 
 impl VoidWrites {
-    /// Reads the TTLs of the next changeset. All changesets pass here before the first goes to [`Self::push`].
+    /// Reads the TTLs of the next changeset. All changesets pass here before the first goes to
+    /// [`Self::push`].
     pub fn scan(&mut self, changeset: &Changeset) {
         let Some(body) = self.scanned.0.complete(changeset) else { return };
         let origin = Arc::default();
@@ -112,7 +116,8 @@ impl VoidWrites {
         }
     }
 
-    /// The commands that create the function libraries and search indexes of the removed region, if void changesets may have changed them.
+    /// The commands that create the function libraries and search indexes of the removed region, if void
+    /// changesets may have changed them.
     #[must_use]
     pub fn functions(&self, keyspace: &Keyspace) -> Vec<Commands> {
         let libraries = keyspace.scripts.libraries.values().filter(|_| self.has_config);
@@ -123,7 +128,8 @@ impl VoidWrites {
             .collect()
     }
 
-    /// The writes of the next changeset that are not older than `since_ms`. `keyspace` is that of the removed region.
+    /// The writes of the next changeset that are not older than `since_ms`. `keyspace` is that of the removed
+    /// region.
     pub fn push(&mut self, keyspace: &Keyspace, changeset: &Changeset, since_ms: u64) -> Vec<Commands> {
         let Some(body) = self.buffers.complete(changeset) else { return Vec::new() };
         let header = &*changeset.header;
@@ -319,7 +325,8 @@ impl VoidWrites {
     }
 }
 
-/// The checks of an effect whose command is `line`, and the commands that repeat it. Only a filter has checks, against false negatives.
+/// The checks of an effect whose command is `line`, and the commands that repeat it. Only a filter has
+/// checks, against false negatives.
 fn checked_lines(effect: &Effect, line: Line) -> (Line, Vec<Line>) {
     let args = slices(&line);
     if let (Op::Command, [facts, ..]) = (effect.op(), &effect.parse().1[..])
@@ -349,7 +356,8 @@ fn guarded(effect: &Effect, line: &Line, old_ms: u64, lifetime: Lifetime) -> Opt
     Some(call).filter(fits_script)
 }
 
-/// The same for a new value that lasts until `expiry_ms`, or for a delete. `before` is [`ChangedKey::written`].
+/// The same for a new value that lasts until `expiry_ms`, or for a delete. `before` is
+/// [`ChangedKey::written`].
 fn guarded_whole(effect: &Effect, line: &Line, expiry_ms: u64, before: Option<(u64, bool)>) -> Option<Line> {
     let (first_ms, args) = effect.parse();
     let (from_ms, expected_ms) = match (effect.op(), before) {

@@ -64,7 +64,8 @@ impl VoidQueues {
         self.changed.insert(at, (Before::Missing, changed));
     }
 
-    /// Takes the arguments of an effect on a queue: its delta and, from cluster version 8 on, the reverse one. A third marks QJOB.
+    /// Takes the arguments of an effect on a queue: its delta and, from cluster version 8 on, the reverse
+    /// one. A third marks QJOB.
     pub(super) fn change(&mut self, at: DbKey, deltas: &[&[u8]]) -> Option<()> {
         let first_job = Queue::first_added_in(deltas.first()?).ok()?;
         let undo = deltas.get(1).and_then(|reverse| QueueUndo::new(reverse).ok());

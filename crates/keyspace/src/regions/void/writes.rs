@@ -1,7 +1,7 @@
 //! Groups the effects of a changeset into the writes that a replay applies or withholds as a whole.
 //!
-//! From cluster version 9 on, a note ends each transaction. Before it, the effects of one millisecond form one write. A ONCE request is a
-//! write of its own, which the target skips if it has executed a retry.
+//! From cluster version 9 on, a note ends each transaction. Before it, the effects of one millisecond form
+//! one write. A ONCE request is a write of its own, which the target skips if it has executed a retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,8 @@ pub(super) struct VoidWrite {
     pub(super) has_read: bool,
     pub(super) netted_keys: BTreeSet<DbKey>,
     has_unnamed_reads: bool,
-    /// The queues in which it has added jobs or used QJOB, and the numbers by which their net changes need it.
+    /// The queues in which it has added jobs or used QJOB, and the numbers by which their net changes need
+    /// it.
     pub(super) queues: BTreeSet<DbKey>,
     pub(super) additions: Vec<usize>,
     /// `None` for a key that it has replaced before any change of its TTL.
@@ -94,7 +95,8 @@ impl Grouping {
         }
     }
 
-    /// Joins the writes of the last `effects` effects. `reads` are set if the transaction has decided on data.
+    /// Joins the writes of the last `effects` effects. `reads` are set if the transaction has decided on
+    /// data.
     pub(super) fn end_transaction(&mut self, effects: usize, reads: Option<&[DbKey]>) {
         let mut first = self.writes.len();
         let mut count = 0;

@@ -1,6 +1,8 @@
-//! The definitions and aliases of search indexes. Every log has all of them, like the users. The indexes themselves are not replicated.
+//! The definitions and aliases of search indexes. Every log has all of them, like the users. The indexes
+//! themselves are not replicated.
 //!
-//! A [`Catalog`] is encoded as its indexes and then its aliases. Integers are LEB128, and byte strings have a length prefix.
+//! A [`Catalog`] is encoded as its indexes and then its aliases. Integers are LEB128, and byte strings have a
+//! length prefix.
 //!
 //! ```text
 //! index  0, database, name, the arguments of FT.CREATE as one string of strings
@@ -158,7 +160,8 @@ impl Catalog {
         out
     }
 
-    /// Decodes a catalog. It shares the unchanged definitions with `old`, so that their indexes are not rebuilt.
+    /// Decodes a catalog. It shares the unchanged definitions with `old`, so that their indexes are not
+    /// rebuilt.
     pub(crate) fn decode(mut bytes: &[u8], old: &Self) -> Result<Self, DecodeError> {
         let mut new = Self::default();
         while !bytes.is_empty() {
@@ -193,7 +196,8 @@ impl Stored {
 }
 
 impl Keyspace {
-    /// The definitions of the search indexes. The pointer differs after each change. A definition keeps its pointer until it changes.
+    /// The definitions of the search indexes. The pointer differs after each change. A definition keeps its
+    /// pointer until it changes.
     #[must_use]
     pub fn search_indexes(&self) -> &Arc<Catalog> {
         &self.meta.indexes
@@ -206,7 +210,8 @@ impl Keyspace {
         self.replace_search_indexes(Arc::new(catalog));
     }
 
-    /// Installs the encoded catalog of another log or region, except for the databases that this cluster lacks.
+    /// Installs the encoded catalog of another log or region, except for the databases that this cluster
+    /// lacks.
     pub(crate) fn install_search_indexes(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
         if bytes != self.meta.indexes.encode() {
             let mut catalog = Catalog::decode(bytes, &self.meta.indexes)?;

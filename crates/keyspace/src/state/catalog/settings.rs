@@ -39,14 +39,15 @@ pub(crate) fn is_common(name: &[u8]) -> bool {
 pub struct Settings {
     /// The encodings and hashing of values.
     pub(crate) rules: EncodingRules,
-    /// `script-steps-max`: the budget of a script, in interpreter instructions. Library functions and commands are charged by their
-    /// approximate running time.
+    /// `script-steps-max`: the budget of a script, in interpreter instructions. Library functions and
+    /// commands are charged by their approximate running time.
     pub(crate) script_steps_max: u64,
     /// `script-memory-max`: the memory limit of a script, in bytes.
     pub(crate) script_memory_max: usize,
     /// `request-steps-max`: the work of one request, apart from the commands of its scripts.
     pub(crate) request_steps_max: u64,
-    /// `request-memory-max`: the memory that one request may store and build. With 0 it follows from `maxmemory` and the host.
+    /// `request-memory-max`: the memory that one request may store and build. With 0 it follows from
+    /// `maxmemory` and the host.
     pub(crate) request_memory_max: u64,
     /// Whether [`GENERATION_SETTING`] exists.
     pub(crate) memory_generation: bool,
@@ -90,12 +91,14 @@ const DEFAULTS: [(&str, i64); 7] = [
 ];
 
 impl Settings {
-    /// The settings with their defaults. A setting that Redis 7.2 also has uses the documented default of Redis.
+    /// The settings with their defaults. A setting that Redis 7.2 also has uses the documented default of
+    /// Redis.
     pub fn defaults() -> impl Iterator<Item = (&'static str, i64)> {
         EncodingRules::DEFAULTS.into_iter().chain(DEFAULTS)
     }
 
-    /// The most bytes of changes that one entry may produce for other regions, and one transaction for other shards.
+    /// The most bytes of changes that one entry may produce for other regions, and one transaction for other
+    /// shards.
     pub(crate) fn changes_bytes_max(&self) -> usize {
         if self.maxmemory == 0 { 1 << 30 } else { self.maxmemory.clamp(64 << 20, 1 << 30) }
     }

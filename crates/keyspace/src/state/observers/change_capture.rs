@@ -1,10 +1,12 @@
-//! Change data capture (CDC). The entry that changes a key also records the change: in a stream for subscribers, or as a job that writes
-//! the key to the origin of a cache.
+//! Change data capture (CDC). The entry that changes a key also records the change: in a stream for
+//! subscribers, or as a job that writes the key to the origin of a cache.
 //!
-//! Captures are replicated settings, so all replicas record the same changes, whatever their clients subscribe to.
+//! Captures are replicated settings, so all replicas record the same changes, whatever their clients
+//! subscribe to.
 //!
-//! From cluster version 7 on, a capture into a stream belongs to a user. If a change cannot be recorded, because that user has lost its
-//! permissions or memory is short, the stream gets a gap that is reported to its subscribers.
+//! From cluster version 7 on, a capture into a stream belongs to a user. If a change cannot be recorded,
+//! because that user has lost its permissions or memory is short, the stream gets a gap that is reported to
+//! its subscribers.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -59,7 +61,8 @@ type NamedValue = (&'static str, Vec<u8>);
 
 /// What reading the values for the records of some changes remembers.
 struct Values<'a> {
-    /// The last key that was read. A script may have changed it many times, and each of its records has the same value.
+    /// The last key that was read. A script may have changed it many times, and each of its records has the
+    /// same value.
     last: Option<(DbKeyRef<'a>, Option<NamedValue>)>,
     /// The work that has not been charged yet.
     steps: u64,
@@ -84,10 +87,12 @@ pub(crate) struct Capture {
     /// The database of the target key.
     pub(crate) db: usize,
     pub(crate) key: Box<[u8]>,
-    /// For a stream, a glob pattern over the keys of all databases. For a queue, a key prefix within its own database.
+    /// For a stream, a glob pattern over the keys of all databases. For a queue, a key prefix within its own
+    /// database.
     pub(crate) pattern: Box<[u8]>,
     pub(crate) into: CaptureTarget,
-    /// The number of the user that set the capture. `None` for an origin, and for a capture that was set below cluster version 7.
+    /// The number of the user that set the capture. `None` for an origin, and for a capture that was set
+    /// below cluster version 7.
     pub(crate) owner: Option<u64>,
 }
 
@@ -179,7 +184,8 @@ pub(crate) struct CaptureBuffer {
     strings_removed: BTreeSet<DbKey>,
     /// Target keys whose value was replaced.
     replaced: BTreeSet<DbKey>,
-    /// Memory is short while the steps of a cross-shard transaction run. The steps themselves are never refused.
+    /// Memory is short while the steps of a cross-shard transaction run. The steps themselves are never
+    /// refused.
     pub(crate) participant_lacks_memory: bool,
     /// The current command stores a response of the origin, which must not be written back.
     pub(crate) is_fill: bool,
@@ -280,8 +286,8 @@ impl Keyspace {
         self.put_capture(&Capture::name(db, key), value.as_deref());
     }
 
-    /// The captures that have not ended. Only the shard of a stream knows that its capture has ended with it, so a cross-shard
-    /// transaction loads every stream, and removes the ended captures from all shards.
+    /// The captures that have not ended. Only the shard of a stream knows that its capture has ended with it,
+    /// so a cross-shard transaction loads every stream, and removes the ended captures from all shards.
     pub(crate) fn prune_captures(&mut self) -> Vec<Capture> {
         let captures = self.events.cdc.captures.clone();
         let Some(access_set) = &self.access_set else { return captures.to_vec() };
@@ -363,7 +369,8 @@ impl Keyspace {
             .any(|capture| capture.into == CaptureTarget::Queue && *capture.key == *key)
     }
 
-    /// Charges the changes of a command that wait to be recorded, and returns the work of noting them. A script records them at its end.
+    /// Charges the changes of a command that wait to be recorded, and returns the work of noting them. A
+    /// script records them at its end.
     pub(crate) fn charge_pending_changes(&mut self) -> u64 {
         let bytes = std::mem::take(&mut self.events.cdc.uncharged_bytes);
         self.charge_retained(bytes);
@@ -456,7 +463,8 @@ impl Keyspace {
         }
     }
 
-    /// The capture continues in a stream that has replaced its own. That stream lacks earlier changes, and may lack a limit.
+    /// The capture continues in a stream that has replaced its own. That stream lacks earlier changes, and
+    /// may lack a limit.
     fn adopt_stream(&mut self, capture: &Capture) {
         if let Some(Value::Stream(stream)) = self.modify(capture.db, self.hash(&capture.key), &capture.key) {
             stream.note_gap();
@@ -513,7 +521,8 @@ impl Keyspace {
         }
     }
 
-    /// The positions of the changes whose job a later change would replace by the same one. Each job would copy the whole string.
+    /// The positions of the changes whose job a later change would replace by the same one. Each job would
+    /// copy the whole string.
     fn superseded_changes(&self, capture: &Capture, pending: &[PendingChange]) -> BTreeSet<usize> {
         if capture.into != CaptureTarget::Queue || pending.len() == 1 || !self.level().charges_commands {
             return BTreeSet::new();
@@ -568,7 +577,8 @@ impl Keyspace {
         Some(pairs.flat_map(|(name, value)| [name.as_bytes().into(), value]).collect())
     }
 
-    /// [`Self::captured_value`], unless the request has no memory or steps left for it. The changes of a script can no longer be refused.
+    /// [`Self::captured_value`], unless the request has no memory or steps left for it. The changes of a
+    /// script can no longer be refused.
     fn value_for_record<'a>(&self, db: usize, key: &'a [u8], known: &mut Values<'a>) -> Option<NamedValue> {
         let is_spent = self.budget.is_overdrawn() || self.budget.charged().steps > known.steps_end;
         if is_spent && !is_injected(Bug::RecordedChangesUncharged) {
@@ -602,8 +612,9 @@ impl Keyspace {
 
     /// Whether the payload of a collection may be small enough to capture.
     ///
-    /// Below cluster version 8, the memory size decides, although that of a list or a stream depends on its history. Any other rule would
-    /// disagree with the released binaries in a mixed cluster, and replay their logs differently.
+    /// Below cluster version 8, the memory size decides, although that of a list or a stream depends on its
+    /// history. Any other rule would disagree with the released binaries in a mixed cluster, and replay their
+    /// logs differently.
     #[expect(clippy::disallowed_methods, reason = "released cluster versions are frozen")]
     fn is_worth_dumping(&self, value: &Value) -> bool {
         if self.level().measures_contents && !is_injected(Bug::CaptureDependsOnLayout) {
@@ -614,7 +625,8 @@ impl Keyspace {
 
     /// Whether the entry for a change can be added to the stream of a capture.
     fn can_record(&self, capture: &Capture, words: &[&[u8]]) -> bool {
-        // The entry for a removal has no value, and takes less memory than the key has freed. RENAME and MOVE free nothing.
+        // The entry for a removal has no value, and takes less memory than the key has freed. RENAME and MOVE
+        // free nothing.
         let frees_memory =
             || matches!(words, [_, b"del" | b"expired" | b"evicted" | b"flushdb" | b"flushslots", ..]);
         let is_out_of_ids = || {

@@ -1,8 +1,9 @@
-//! Records which documents of search indexes have changed, for the node's indexer. It is not replicated state, and apply never reads it.
+//! Records which documents of search indexes have changed, for the node's indexer. It is not replicated
+//! state, and apply never reads it.
 //!
-//! Only names are recorded, each once. The indexer reads the current values between entries, so a rollback needs no care. A key also counts
-//! as changed when the log time passes its expiry time. If the contents of a database are replaced, the recording ends, and the indexer
-//! must rebuild.
+//! Only names are recorded, each once. The indexer reads the current values between entries, so a rollback
+//! needs no care. A key also counts as changed when the log time passes its expiry time. If the contents of a
+//! database are replaced, the recording ends, and the indexer must rebuild.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -23,8 +24,8 @@ use crate::state::versions::retention::measure::{at_least_estimate, is_large};
 
 /// The memory of a recorded key, without a long name.
 const ENTRY_BYTES: usize = 64;
-/// The recording ends when the names of removed keys take this much, plus [`ENTRY_BYTES`] for each key of the database. The other names are
-/// those of stored keys.
+/// The recording ends when the names of removed keys take this much, plus [`ENTRY_BYTES`] for each key of the
+/// database. The other names are those of stored keys.
 const REMOVED_BYTES_MAX: usize = 16 << 20;
 /// The size of an old value with more parts than this is estimated.
 const SIZE_WORK_MAX: usize = 64;
@@ -181,8 +182,9 @@ impl ChangedKeys {
         }
     }
 
-    /// Called when a key has entered, left or moved in the expiry index. That matters only at a time that the indexer has passed: a
-    /// cross-shard transaction writes as of its commit time, and may even revive a key (R28).
+    /// Called when a key has entered, left or moved in the expiry index. That matters only at a time that the
+    /// indexer has passed: a cross-shard transaction writes as of its commit time, and may even revive a key
+    /// (R28).
     #[inline(always)]
     pub(in crate::state) fn expiry_changed(&mut self, hash: u64, record: &Record, old_ms: u64) {
         let Some(recording) = self.recording_for(record.key.as_bytes(), &record.value) else { return };
@@ -218,7 +220,8 @@ pub struct PendingChanges {
     pub retained_bytes: usize,
 }
 
-/// The indexer's access to one database of one log. It locks the recording, so there can be only one at a time.
+/// The indexer's access to one database of one log. It locks the recording, so there can be only one at a
+/// time.
 #[derive(Debug)]
 pub struct ChangeReader<'a> {
     database: &'a Database,
@@ -227,7 +230,8 @@ pub struct ChangeReader<'a> {
 }
 
 impl<'a> ChangeReader<'a> {
-    /// Records the keys that have expired and are not reclaimed, looking at up to `keys_max`. Returns false if there were none.
+    /// Records the keys that have expired and are not reclaimed, looking at up to `keys_max`. Returns false
+    /// if there were none.
     pub fn record_expired(&mut self, keys_max: usize) -> bool {
         let Some(recording) = self.recording.as_mut() else { return false };
         let before = recording.expired;
@@ -277,7 +281,8 @@ impl<'a> ChangeReader<'a> {
 }
 
 impl Keyspace {
-    /// Records the changes of the covered keys of a database from now on. Keys that are already recorded stay.
+    /// Records the changes of the covered keys of a database from now on. Keys that are already recorded
+    /// stay.
     pub fn start_recording(&self, db: usize, coverage: &Arc<Coverage>) {
         let Some(database) = self.databases.get(db) else { return };
         match &mut *database.changed_keys.lock() {

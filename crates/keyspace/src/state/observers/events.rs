@@ -1,8 +1,8 @@
-//! The events that applying an entry produces for the rest of the node: pub/sub messages, keyspace notifications, and invalidations for
-//! client-side caching (R18).
+//! The events that applying an entry produces for the rest of the node: pub/sub messages, keyspace
+//! notifications, and invalidations for client-side caching (R18).
 //!
-//! Events are not in the state, the digests or snapshots. Each node notifies its own clients from its own apply. A node declares which
-//! events it needs; if it needs none, the cost is one branch.
+//! Events are not in the state, the digests or snapshots. Each node notifies its own clients from its own
+//! apply. A node declares which events it needs; if it needs none, the cost is one branch.
 
 use bitflags::bitflags;
 use quorate_inject::{Bug, is_injected};
@@ -150,15 +150,16 @@ pub enum KeyspaceEvent {
         key: Box<[u8]>,
         /// The element of the entry that made the change, from 0. `None` for expiry.
         by: Option<usize>,
-        /// The number of key changes recorded before this one. The meter of a read gets the same counter, so the two can be ordered.
+        /// The number of key changes recorded before this one. The meter of a read gets the same counter, so
+        /// the two can be ordered.
         at: u64,
     },
     /// Any key may have changed: FLUSHALL, FLUSHDB, SWAPDB.
     AnyChanged,
 }
 
-/// The byte limit for the events of one entry. Further messages are dropped, since delivery is at most once (R18). Further key changes
-/// collapse into a single "any key may have changed".
+/// The byte limit for the events of one entry. Further messages are dropped, since delivery is at most once
+/// (R18). Further key changes collapse into a single "any key may have changed".
 const EVENT_BYTES_MAX: usize = 64 << 20;
 /// The fixed overhead of one event.
 const ITEM_BYTES: usize = 64;
@@ -323,7 +324,8 @@ impl EventBuffer {
         }
     }
 
-    /// Records that any key may have changed. Repeats are merged, since FLUSHALL reports it for each database.
+    /// Records that any key may have changed. Repeats are merged, since FLUSHALL reports it for each
+    /// database.
     pub(crate) fn any_changed(&mut self) {
         let is_recorded = self.buffered.last() == Some(&KeyspaceEvent::AnyChanged);
         let is_silent = is_injected(Bug::FlushNotInvalidated);
@@ -358,7 +360,8 @@ impl EventBuffer {
         std::mem::take(&mut self.buffered)
     }
 
-    /// Takes the events and resets the change counter, so that a read in a workspace is older than every change that a shard reports.
+    /// Takes the events and resets the change counter, so that a read in a workspace is older than every
+    /// change that a shard reports.
     pub(crate) fn take_on_workspace(&mut self) -> Vec<KeyspaceEvent> {
         self.changes = 0;
         self.take()

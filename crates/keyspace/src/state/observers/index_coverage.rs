@@ -1,4 +1,5 @@
-//! Finds the search indexes that cover a key. The prefixes form a radix tree, so the cost does not grow with the number of indexes.
+//! Finds the search indexes that cover a key. The prefixes form a radix tree, so the cost does not grow with
+//! the number of indexes.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -16,7 +17,8 @@ pub(in crate::state) fn key_type(value: &Value) -> Option<KeyType> {
     }
 }
 
-/// The bits of the first eight bytes in which all prefixes agree. One comparison excludes most other keys, without a walk through the tree.
+/// The bits of the first eight bytes in which all prefixes agree. One comparison excludes most other keys,
+/// without a walk through the tree.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::state) struct CommonBits {
     mask: u64,

@@ -1,4 +1,5 @@
-//! The changes that a node records while a Redis replica follows it; see [`crate::psync`]. Not replicated state.
+//! The changes that a node records while a Redis replica follows it; see [`crate::psync`]. Not replicated
+//! state.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! What apply does without a client: the commands of jobs, and repairs. The node collects these reports for its statistics, its audit log
-//! and its ACL log. Not replicated state.
+//! What apply does without a client: the commands of jobs, and repairs. The node collects these reports for
+//! its statistics, its audit log and its ACL log. Not replicated state.
 
 use std::{
     collections::BTreeMap,

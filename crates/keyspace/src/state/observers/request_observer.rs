@@ -1,7 +1,9 @@
-//! Tells the node which request is running, so that it can name one that never ends, and discard one on the operator's order.
+//! Tells the node which request is running, so that it can name one that never ends, and discard one on the
+//! operator's order.
 //!
-//! The elements of an entry need no observer, because the node has the entry and [`Host::before`](crate::Host::before). The observer sees
-//! the *indirect* requests: those that were stored earlier, and that an entry happens to execute.
+//! The elements of an entry need no observer, because the node has the entry and
+//! [`Host::before`](crate::Host::before). The observer sees the *indirect* requests: those that were stored
+//! earlier, and that an entry happens to execute.
 
 /// What a request is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +23,8 @@ pub enum RequestKind {
 }
 
 impl RequestKind {
-    /// Whether the state stays consistent without such a request. The other kinds may have parts in other logs or regions.
+    /// Whether the state stays consistent without such a request. The other kinds may have parts in other
+    /// logs or regions.
     #[must_use]
     pub fn is_discardable(self) -> bool {
         !matches!(self, Self::Internal | Self::Prepared)
@@ -44,13 +47,15 @@ pub struct Request {
 pub enum RequestFate {
     /// It is executed.
     Execute,
-    /// It fails without being executed. The state then no longer follows from the log, so the caller of apply must save a snapshot.
+    /// It fails without being executed. The state then no longer follows from the log, so the caller of apply
+    /// must save a snapshot.
     Discard,
 }
 
 /// Follows the indirect requests of a keyspace. They come in the same order on every replica.
 pub trait RequestObserver: Send + Sync + std::fmt::Debug {
-    /// The command line `args` is about to run in database `db`. Only a [discardable](RequestKind::is_discardable) one may be discarded.
+    /// The command line `args` is about to run in database `db`. Only a
+    /// [discardable](RequestKind::is_discardable) one may be discarded.
     fn begin_indirect(&self, request: Request, db: usize, args: &[&[u8]]) -> RequestFate;
 
     /// It has ended.

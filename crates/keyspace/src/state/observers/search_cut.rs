@@ -1,4 +1,5 @@
-//! What a search must wait for in one log: the expiries and the locks of the keys in its index. Apply uses none of this.
+//! What a search must wait for in one log: the expiries and the locks of the keys in its index. Apply uses
+//! none of this.
 
 use quorate_data::index_definition::Definition;
 
@@ -6,7 +7,8 @@ use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::storage::table::Record;
 use crate::state::transactions::txn_locks::{TxnId, TxnLock};
 
-/// Up to this many keys are compared with the prefixes of an index (R20). Among more, one is assumed to match.
+/// Up to this many keys are compared with the prefixes of an index (R20). Among more, one is assumed to
+/// match.
 const KEYS_MAX: usize = 256;
 
 fn may_match<T>(keys: impl Iterator<Item = T>, matches: impl Fn(T) -> bool) -> bool {
@@ -14,7 +16,8 @@ fn may_match<T>(keys: impl Iterator<Item = T>, matches: impl Fn(T) -> bool) -> b
 }
 
 impl Keyspace {
-    /// Whether a key or a member that still exists may expire by `now_ms` (R2). Without an index, all keys of the database count.
+    /// Whether a key or a member that still exists may expire by `now_ms` (R2). Without an index, all keys of
+    /// the database count.
     #[must_use]
     pub fn has_due_expiry(&self, db: usize, index: Option<&Definition>, now_ms: u64) -> bool {
         let Some(database) = self.databases.get(db) else { return false };
@@ -34,7 +37,8 @@ impl Keyspace {
         may_match(hashes, |hash| database.same_hash(hash).any(is_due))
     }
 
-    /// The transactions whose locks may concern a key of an index, or its definition. Without an index, all that have locks.
+    /// The transactions whose locks may concern a key of an index, or its definition. Without an index, all
+    /// that have locks.
     #[must_use]
     pub fn index_lock_holders(&self, index: Option<&Definition>) -> Vec<TxnId> {
         // Shared locks and slot ranges name no keys. A locked capture suspends the expiry of members.

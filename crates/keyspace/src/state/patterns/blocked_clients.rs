@@ -1,7 +1,8 @@
 //! Clients that are blocked on keys (BLPOP and the like), as part of the replicated state (R17).
 //!
-//! A blocking command that finds no data registers a blocked client, identically on every replica. The entry that makes one of its keys
-//! ready also serves it. No other command can take the element in between, even across a failover or a restart.
+//! A blocking command that finds no data registers a blocked client, identically on every replica. The entry
+//! that makes one of its keys ready also serves it. No other command can take the element in between, even
+//! across a failover or a restart.
 
 mod awaited_jobs;
 mod group_readers;
@@ -19,7 +20,8 @@ use self::group_readers::GroupReaders;
 pub(crate) use self::group_readers::ReaderTurns;
 use crate::state::requests::bookkeeping::{NO_ROOM_FOR_BLOCKED, block_bytes};
 
-/// The longest command line that may block, in bytes. Every replica stores it until the client gets its reply.
+/// The longest command line that may block, in bytes. Every replica stores it until the client gets its
+/// reply.
 pub(crate) const BLOCKED_BYTES_MAX: usize = 1 << 20;
 
 /// The memory of a client without its arguments and keys.
@@ -112,7 +114,8 @@ impl UnblockReason {
             Self::Timeout => None,
             Self::Error => Some(CommandError::fixed("UNBLOCKED client unblocked via CLIENT UNBLOCK")),
             Self::Shutdown => Some(CommandError::fixed(
-                "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)",
+                "UNBLOCKED force unblock from blocking operation, instance state changed (master -> \
+                 replica?)",
             )),
             Self::OutOfMemory => Some(NO_ROOM_FOR_BLOCKED),
         }
@@ -224,7 +227,8 @@ impl BlockedClient {
         self.args.get(self.keys.end + 1..).filter(|_| self.kind == BlockedOn::Outcome).unwrap_or_default()
     }
 
-    /// Its approximate memory, with its part of the indexes. It depends only on the command, because apply limits it.
+    /// Its approximate memory, with its part of the indexes. It depends only on the command, because apply
+    /// limits it.
     pub(crate) fn bytes(&self) -> usize {
         let of_args: usize = self.args.iter().map(|arg| ARG_BYTES + block_bytes(arg.len())).sum();
         let of_keys: usize = self.keys().iter().map(|key| KEY_BYTES + block_bytes(key.len())).sum();
@@ -269,7 +273,8 @@ impl BlockedClient {
     }
 }
 
-/// Stands for a key with blocked clients in the indexes, so that its name is stored once. It differs between replicas.
+/// Stands for a key with blocked clients in the indexes, so that its name is stored once. It differs between
+/// replicas.
 type KeyId = u64;
 
 /// A key with blocked clients.
@@ -299,7 +304,8 @@ pub(crate) struct WorkMark {
     fetching: usize,
 }
 
-/// All blocked clients. Between two elements of an entry, no key is ready and no client is pending an unblock.
+/// All blocked clients. Between two elements of an entry, no key is ready and no client is pending an
+/// unblock.
 #[derive(Debug, Default)]
 pub(crate) struct BlockedClients {
     /// The number of the next client. Clients are served in the order of their numbers.
@@ -330,8 +336,8 @@ pub(crate) struct BlockedClients {
     to_unblock: VecDeque<(BlockedId, UnblockReason)>,
     /// Clients whose gateway nodes have sent `\0fetch`.
     fetching: VecDeque<BlockedId>,
-    /// Keys with data that is left for clients of other gateway nodes: those recorded since the last [`BlockedClients::take_unfetched`], and those
-    /// recorded before it. Not replicated state.
+    /// Keys with data that is left for clients of other gateway nodes: those recorded since the last
+    /// [`BlockedClients::take_unfetched`], and those recorded before it. Not replicated state.
     unfetched: [Keys; 2],
 }
 
@@ -344,7 +350,8 @@ impl BlockedClients {
         self.by_number.len()
     }
 
-    /// The number of keys with blocked clients, and how many of them also unblock a client when they are deleted.
+    /// The number of keys with blocked clients, and how many of them also unblock a client when they are
+    /// deleted.
     pub(crate) fn key_counts(&self) -> (usize, usize) {
         (self.by_key.values().map(BTreeMap::len).sum(), self.keys_with_groups)
     }
@@ -636,7 +643,8 @@ impl BlockedClients {
         self.to_unblock.pop_front()
     }
 
-    /// Schedules a retry that the client's gateway node has requested. Returns false if the client is not blocked.
+    /// Schedules a retry that the client's gateway node has requested. Returns false if the client is not
+    /// blocked.
     pub(crate) fn fetch(&mut self, id: BlockedId) -> bool {
         let waits = self.contains(id);
         if waits {
@@ -676,8 +684,9 @@ impl BlockedClients {
         self.unfetched[0].insert((db, key.into()));
     }
 
-    /// The keys that were recorded as having data left before the previous call. After a restore these are all keys with blocked clients. A
-    /// node may call this at any time, because the replicated state does not depend on it.
+    /// The keys that were recorded as having data left before the previous call. After a restore these are
+    /// all keys with blocked clients. A node may call this at any time, because the replicated state does not
+    /// depend on it.
     pub(crate) fn take_unfetched(&mut self) -> Keys {
         let [new, old] = &mut self.unfetched;
         std::mem::replace(old, std::mem::take(new))

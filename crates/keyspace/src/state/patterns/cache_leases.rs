@@ -1,8 +1,8 @@
-//! Cache leases (GETLEASE): which client is filling a missing or stale key. Only the holder queries the origin, and an old response cannot
-//! overwrite a newer value.
+//! Cache leases (GETLEASE): which client is filling a missing or stale key. Only the holder queries the
+//! origin, and an old response cannot overwrite a newer value.
 //!
-//! Leases are stored apart from the keys, because a missing key must stay missing. Any command that names the key as written ends its
-//! lease, even if it changes nothing (R59). Expiry of the key does not (R60).
+//! Leases are stored apart from the keys, because a missing key must stay missing. Any command that names the
+//! key as written ends its lease, even if it changes nothing (R59). Expiry of the key does not (R60).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,8 @@ use crate::state::requests::bookkeeping::block_bytes;
 /// The most leases of one user. A long key counts as one more lease for each [`KEY_BYTES`].
 const PER_USER_MAX: usize = 100_000;
 const KEY_BYTES: usize = 1024;
-/// When all users together reach this limit, only a user with fewer than [`RESERVED`] leases gets another one.
+/// When all users together reach this limit, only a user with fewer than [`RESERVED`] leases gets another
+/// one.
 const TOTAL_MAX: usize = 4 * PER_USER_MAX;
 const RESERVED: usize = 100;
 /// The memory of a lease in both indexes, without their copies of the key.
@@ -27,7 +28,8 @@ pub(crate) struct CacheLease {
     /// 0 means that no lease is granted before `until_ms`.
     pub(crate) token: u64,
     pub(crate) until_ms: u64,
-    /// The user that took the lease. `None` for leases of the nodes themselves, and for those from before cluster version 7.
+    /// The user that took the lease. `None` for leases of the nodes themselves, and for those from before
+    /// cluster version 7.
     pub(crate) owner: Option<u64>,
 }
 
@@ -74,7 +76,8 @@ impl CacheLeases {
         self.bytes
     }
 
-    /// Whether a lease on this key would exceed the limits for this owner. `share` is the memory for all leases, if that is limited.
+    /// Whether a lease on this key would exceed the limits for this owner. `share` is the memory for all
+    /// leases, if that is limited.
     pub(crate) fn is_full_for(&self, owner: Option<u64>, key: &[u8], share: Option<usize>) -> bool {
         let own = self.weights.get(&owner).copied().unwrap_or(0) + weight(key);
         let exceeds_share = share.is_some_and(|share| self.bytes + lease_bytes(key) > share);

@@ -1,4 +1,5 @@
-//! Due jobs that need a cross-shard transaction, in round-robin order of users and queues. They are not replicated state.
+//! Due jobs that need a cross-shard transaction, in round-robin order of users and queues. They are not
+//! replicated state.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};

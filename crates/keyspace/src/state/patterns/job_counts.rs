@@ -1,7 +1,8 @@
 //! The number of jobs with CALL that each user has in this shard.
 //!
-//! The counts are derived from the queues and are not replicated state. They are exact at the end of each entry. Within an entry, added
-//! jobs count at once and removed jobs still count, so that every replica has the same number at every command.
+//! The counts are derived from the queues and are not replicated state. They are exact at the end of each
+//! entry. Within an entry, added jobs count at once and removed jobs still count, so that every replica has
+//! the same number at every command.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

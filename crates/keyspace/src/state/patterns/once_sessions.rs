@@ -1,4 +1,5 @@
-//! ONCE sessions: the stored replies that make a retry idempotent after the client has lost a reply (R81, R82).
+//! ONCE sessions: the stored replies that make a retry idempotent after the client has lost a reply (R81,
+//! R82).
 
 mod window;
 
@@ -13,8 +14,8 @@ use crate::state::timelines::fork_retries::{ForkRetries, WINDOW};
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 10;
 /// A session that is idle for this long is dropped.
 const IDLE_MS: u64 = 3600 * 1000;
-/// The byte limit for all sessions together, enough for about 1,800 clients with full windows. Above it, the user with the most bytes loses
-/// its least recently used session.
+/// The byte limit for all sessions together, enough for about 1,800 clients with full windows. Above it, the
+/// user with the most bytes loses its least recently used session.
 pub(crate) const BYTES_MAX: usize = 64 << 20;
 /// What a session or a result counts towards that limit, without its reply.
 const RECORD_BYTES: usize = 128;
@@ -135,7 +136,8 @@ impl OnceSessions {
         self.log(UndoRecord::Opened { token });
     }
 
-    /// The owner of a session. For one from before cluster version 7, that is the user of its oldest stored command.
+    /// The owner of a session. For one from before cluster version 7, that is the user of its oldest stored
+    /// command.
     pub(crate) fn owner(&self, token: u64) -> Option<u64> {
         let session = self.by_token.get(&token)?;
         session.owner.or_else(|| session.done.iter().next().map(|(_, done)| done.user))
@@ -203,7 +205,8 @@ impl OnceSessions {
         self.log(UndoRecord::Result { token, n, old });
     }
 
-    /// Starts the records of a fork, whose last token is `token`. Below cluster version 8 they are not replicated.
+    /// Starts the records of a fork, whose last token is `token`. Below cluster version 8 they are not
+    /// replicated.
     pub(crate) fn begin_fork(&mut self, token: u64, is_replicated: bool) {
         let retries = if is_replicated { &mut self.retries } else { &mut self.local_retries };
         retries.fork = token;
@@ -314,14 +317,15 @@ impl OnceSessions {
         let mut part = Self::default();
         for &(token, n) in numbers {
             part.copy_from(self, token, n);
-            // The reader of the snapshot needs the highest number to tell which numbers are outside the window.
+            // The reader of the snapshot needs the highest number to tell which numbers are outside the
+            // window.
             part.copy_from(self, token, self.by_token.get(&token).map_or(n, |session| session.newest));
         }
         part
     }
 
-    /// Reports the updates for `others`, the sessions of a shard that receives keys from this one. A session that either shard has dropped
-    /// is unknown to the receiver afterwards, unless the receiver is new.
+    /// Reports the updates for `others`, the sessions of a shard that receives keys from this one. A session
+    /// that either shard has dropped is unknown to the receiver afterwards, unless the receiver is new.
     pub(crate) fn updates_for(
         &self,
         others: &Self,

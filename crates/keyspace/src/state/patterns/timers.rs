@@ -1,5 +1,5 @@
-//! The timers of queues, and of streams with a blocked XREADGROUP CLAIM. A timer fires when the passing of time alone gives a key work to
-//! do. Timers are derived from the values and are not replicated state.
+//! The timers of queues, and of streams with a blocked XREADGROUP CLAIM. A timer fires when the passing of
+//! time alone gives a key work to do. Timers are derived from the values and are not replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
@@ -58,7 +58,8 @@ impl Timers {
         places.into_iter().for_each(|(db, key)| self.changed(db, &key));
     }
 
-    /// Starts the undo log. Its cost does not depend on the keys that earlier elements of the entry have changed.
+    /// Starts the undo log. Its cost does not depend on the keys that earlier elements of the entry have
+    /// changed.
     pub(crate) fn begin_undo(&mut self) {
         self.undo_log = Some(UndoLog { newly_changed: Vec::new(), added_jobs: self.owners.added.clone() });
     }
@@ -82,7 +83,8 @@ impl Timers {
         self.swapped(db, db, false);
     }
 
-    /// Called when two databases were swapped. With `with_new`, queues that the current entry has created keep their timers too.
+    /// Called when two databases were swapped. With `with_new`, queues that the current entry has created
+    /// keep their timers too.
     pub(crate) fn swapped(&mut self, a: usize, b: usize, with_new: bool) {
         let in_both = |(_, key): &DbKey| [(a, key.clone()), (b, key.clone())];
         let (mut known, mut timed) = (Vec::new(), Vec::new());
@@ -155,8 +157,8 @@ impl Timers {
         }
     }
 
-    /// Called when a lock on the whole shard is released. Timers that were set or became due meanwhile are recomputed, as they are on a
-    /// replica that was restored under the lock.
+    /// Called when a lock on the whole shard is released. Timers that were set or became due meanwhile are
+    /// recomputed, as they are on a replica that was restored under the lock.
     pub(crate) fn resume(&mut self, now_ms: u64) {
         let suspended = std::mem::take(&mut self.suspended);
         self.change_all(self.due(now_ms).into_iter().chain(suspended).collect());

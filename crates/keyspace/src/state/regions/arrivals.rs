@@ -1,8 +1,8 @@
 //! The keyspace versions at which changesets took effect in this region. Apply does not depend on them.
 //!
-//! A void write names the changesets that its region had applied. A key that has not changed since the first of the others is as that write
-//! has found it (R196). All versions here are lower bounds, and 0 stands for the time before the first copy, or before a
-//! snapshot below cluster version 9.
+//! A void write names the changesets that its region had applied. A key that has not changed since the first
+//! of the others is as that write has found it (R196). All versions here are lower bounds, and 0 stands for
+//! the time before the first copy, or before a snapshot below cluster version 9.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,8 @@ use super::Regions;
 use super::changeset::{Changeset, Vector, number_in};
 use super::table::RegionId;
 
-/// This many changesets keep their own versions after the last one that each region has confirmed, and at the end.
+/// This many changesets keep their own versions after the last one that each region has confirmed, and at the
+/// end.
 const EXACT_CHANGESETS: usize = 64;
 
 /// See the module.
@@ -22,7 +23,8 @@ pub(crate) struct Arrivals {
     /// The version after the last exchange.
     pub(crate) exchanged_version: u64,
     runs: BTreeMap<RegionId, Vec<Run>>,
-    /// The last removal by another region in each bucket. A key that it creates and deletes may never get into this region's table.
+    /// The last removal by another region in each bucket. A key that it creates and deletes may never get
+    /// into this region's table.
     removals: BTreeMap<u16, u64>,
 }
 
@@ -86,7 +88,8 @@ impl Regions {
         self.live.progress.peers.len() > 2
     }
 
-    /// Whether this region may have joined after void writes. Its copy then lacks the deletions since their fork.
+    /// Whether this region may have joined after void writes. Its copy then lacks the deletions since their
+    /// fork.
     pub(crate) fn has_joined_after_removal(&self) -> bool {
         self.core.copied.iter().any(|(region, copied)| {
             self.live.progress.table.member(*region).is_none()
@@ -118,7 +121,8 @@ impl Regions {
             .fold(self.arrivals.exchanged_version, u64::min)
     }
 
-    /// An upper bound on the version at which a changeset beyond `seen` has deleted a key that this region never had.
+    /// An upper bound on the version at which a changeset beyond `seen` has deleted a key that this region
+    /// never had.
     pub(crate) fn last_unseen_removal(&self, hash: u64, seen: &Vector) -> u64 {
         let others = self.live.progress.peers.keys().filter(|region| **region != self.core.me);
         match others.filter_map(|region| self.version_before_unseen_of(*region, seen)).min() {

@@ -1,7 +1,8 @@
 //! Counts the memory of the large base values in a region's merge states. It is not replicated state.
 //!
-//! The bases of a key share nodes with each other and with the live value, and all of them change. So a key is compared again after each
-//! change. The comparisons run between entries, and get a share of the work of the writes. That lets the count of a large, busy key lag by some entries.
+//! The bases of a key share nodes with each other and with the live value, and all of them change. So a key
+//! is compared again after each change. The comparisons run between entries, and get a share of the work of
+//! the writes. That lets the count of a large, busy key lag by some entries.
 
 #![expect(clippy::disallowed_methods, reason = "the counts are local to the node (R204)")]
 
@@ -18,7 +19,8 @@ use crate::state::storage::database::Database;
 use crate::state::storage::key::Key;
 use crate::state::versions::retention::measure::{VALUE_WORK_MAX, at_least_estimate};
 
-/// The work that each change of a history and each entry allow, and the most that may be owed when a comparison starts.
+/// The work that each change of a history and each entry allow, and the most that may be owed when a
+/// comparison starts.
 const WORK_PER_CHANGE: usize = 256;
 const WORK_PER_ENTRY: usize = 4096;
 const DEBT_MAX: usize = 1 << 20;
@@ -82,7 +84,8 @@ impl Bases {
 impl Regions {
     /// Compares the changed keys, as far as the entries have allowed.
     pub(crate) fn count_bases(&mut self, databases: &[Database]) {
-        /// A merge changes a large value all over, and comparing it whole would pause clients again and again.
+        /// A merge changes a large value all over, and comparing it whole would pause clients again and
+        /// again.
         const MERGE_WORK_MAX: usize = 1 << 16;
         /// Such a partial comparison finds little that is new, so it counts as this much more work.
         const PARTIAL_FACTOR: usize = 8;

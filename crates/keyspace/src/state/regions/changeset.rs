@@ -5,7 +5,8 @@
 //! body: configuration (length, bytes; usually empty), then for each effect: database, key, time, effect
 //! ```
 //!
-//! A body above [`PART_BYTES_MAX`] is cut into parts with consecutive numbers, so that every file record, reply and log entry is bounded.
+//! A body above [`PART_BYTES_MAX`] is cut into parts with consecutive numbers, so that every file record,
+//! reply and log entry is bounded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +46,8 @@ pub(crate) struct Header {
     pub(crate) is_partial: bool,
     /// The checksum of the preceding number.
     pub(crate) previous: u64,
-    /// No effect of this changeset has a later time, and none of the region's next changesets has an earlier one.
+    /// No effect of this changeset has a later time, and none of the region's next changesets has an earlier
+    /// one.
     pub(crate) closed_ms: u64,
     /// The changesets that the region had applied when it wrote these effects.
     pub(crate) seen: Vector,

@@ -1,6 +1,7 @@
 //! Runs the effects on JSON documents.
 //!
-//! Their first argument is a path: member names, each after its length. A path thus starts with the paths of all its ancestors.
+//! Their first argument is a path: member names, each after its length. A path thus starts with the paths of
+//! all its ancestors.
 
 use quorate_data::types::json::{Change, Document};
 use quorate_data::varint::{put_bytes, take_bytes};

@@ -1,7 +1,7 @@
 //! Effects: what a write has done to one key, in a form that any region can run on any value.
 //!
-//! An effect is its operation (1 byte), the key's expiry time after the write, and byte strings as arguments. The highest bits of the
-//! operation are [`CONDITIONAL`] and [`NOT_REPLAYED`].
+//! An effect is its operation (1 byte), the key's expiry time after the write, and byte strings as arguments.
+//! The highest bits of the operation are [`CONDITIONAL`] and [`NOT_REPLAYED`].
 
 use std::sync::Arc;
 
@@ -43,7 +43,8 @@ ops! {
     Del "del" GENERIC,
     /// The whole value, in the snapshot encoding.
     Put "restore" GENERIC,
-    /// Sets or removes the TTL. From cluster version 8 on, it has the old expiry time for the lost-writes file.
+    /// Sets or removes the TTL. From cluster version 8 on, it has the old expiry time for the lost-writes
+    /// file.
     Ttl "expire" GENERIC,
     IncrBy "incrby" STRING,
     IncrByFloat "incrbyfloat" STRING,
@@ -66,7 +67,8 @@ ops! {
     MemberTtl "hpexpireat" GENERIC,
     LPush "lpush" LIST,
     RPush "rpush" LIST,
-    /// The next four name the elements that they have removed from that end (R164). Only cluster version 7 writes them.
+    /// The next four name the elements that they have removed from that end (R164). Only cluster version 7
+    /// writes them.
     LPop "lpop" LIST,
     RPop "rpop" LIST,
     LTrim "ltrim" LIST,
@@ -105,8 +107,9 @@ ops! {
     LRem "lrem" LIST,
     /// LSET: the index, the new element, the old one, and the length.
     LReplace "lset" LIST,
-    /// The next six have a path and JSON texts. The first three may have more arguments for the lost-writes file: a check after NX or a
-    /// change by position, or else the SHA-1 of the replaced value, which is empty for a scalar.
+    /// The next six have a path and JSON texts. The first three may have more arguments for the lost-writes
+    /// file: a check after NX or a change by position, or else the SHA-1 of the replaced value, which is
+    /// empty for a scalar.
     JsonSet "json.set" MODULE,
     JsonDel "json.del" MODULE,
     /// Replaces anything but an object by an empty one.
@@ -118,11 +121,13 @@ ops! {
     BloomReserve "bf.reserve" MODULE,
     /// The same, and items.
     BloomAdd "bf.insert" MODULE,
-    /// For a homed key: checks or other facts for the lost-writes file, encoded like a path, and a command without its key.
+    /// For a homed key: checks or other facts for the lost-writes file, encoded like a path, and a command
+    /// without its key.
     Command "" MODULE,
 }
 
-/// The write depends on what it has read, so it conflicts with a concurrent write even if their effects are equal (R207).
+/// The write depends on what it has read, so it conflicts with a concurrent write even if their effects are
+/// equal (R207).
 pub(crate) const CONDITIONAL: u8 = 0x80;
 /// The lost-writes file omits the effect.
 pub(crate) const NOT_REPLAYED: u8 = 0x40;
@@ -206,7 +211,8 @@ impl Effect {
             && !is_injected(Bug::EqualWritesUnlisted)
     }
 
-    /// Whether it competes with an earlier effect on the same place: it had not seen that, and does not merely repeat it.
+    /// Whether it competes with an earlier effect on the same place: it had not seen that, and does not
+    /// merely repeat it.
     pub(crate) fn contests(&self, earlier: &Self) -> bool {
         let is_equal = || match self.op() {
             op if op != earlier.op() => false,
@@ -220,7 +226,8 @@ impl Effect {
         !self.saw(earlier) && (self.is_conditional() || !is_equal())
     }
 
-    /// Whether both set a TTL with the same end, or this one ends later without a duration that is over a second longer.
+    /// Whether both set a TTL with the same end, or this one ends later without a duration that is over a
+    /// second longer.
     pub(crate) fn refreshes(&self, earlier: &Self) -> bool {
         let [new_ms, old_ms] = match (self.op(), earlier.op()) {
             (Op::Ttl, Op::Ttl) => [self, earlier].map(|effect| effect.parse().0),
@@ -245,7 +252,8 @@ impl Effect {
         self.origin.region
     }
 
-    /// Effects run in this order (R161). Those of one region and one millisecond keep the order of their changesets.
+    /// Effects run in this order (R161). Those of one region and one millisecond keep the order of their
+    /// changesets.
     pub(crate) fn order(&self) -> (u64, RegionId) {
         (self.time_ms, self.origin.region)
     }
@@ -283,7 +291,8 @@ impl Effect {
         }
     }
 
-    /// Commands that repeat the effect on a list, a string or a key. Unlike [`Self::command_line`], a server accepts all of them.
+    /// Commands that repeat the effect on a list, a string or a key. Unlike [`Self::command_line`], a server
+    /// accepts all of them.
     pub(crate) fn executable_lines(&self, key: &[u8], rules: &EncodingRules) -> Vec<Vec<Vec<u8>>> {
         let count: &[u8] = match self.op() {
             Op::LPop | Op::LTrim | Op::PopFront | Op::TrimFront => b"1",
@@ -297,7 +306,8 @@ impl Effect {
             .collect()
     }
 
-    /// The effect as a command line, for people. Pops and trims are followed by the elements that they have removed.
+    /// The effect as a command line, for people. Pops and trims are followed by the elements that they have
+    /// removed.
     pub(crate) fn command_line(&self, key: &[u8], rules: &EncodingRules) -> Vec<Vec<u8>> {
         let ((expiry_ms, args), (op, name, _)) = (self.parse(), *self.row());
         let (expiry, mut scratch) = (expiry_ms.to_string(), [0; I64_TEXT_BYTES_MAX]);

@@ -1,4 +1,5 @@
-//! Runs the effects on Bloom filters. Their first three arguments are the settings of the writer's filter, which create a missing one.
+//! Runs the effects on Bloom filters. Their first three arguments are the settings of the writer's filter,
+//! which create a missing one.
 
 use quorate_data::types::bloom::{Bloom, ItemHash, Settings};
 
@@ -28,7 +29,8 @@ pub(crate) fn command_args<'a>(op: Op, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
 
 pub(super) fn run(op: Op, args: &[&[u8]], filter: &mut Bloom) -> Option<()> {
     let (settings, items) = args.split_at_checked(3)?;
-    // An item that one region has accepted goes into a full filter too. That costs accuracy, but gives no false negative.
+    // An item that one region has accepted goes into a full filter too. That costs accuracy, but gives no
+    // false negative.
     for item in items {
         filter.force(ItemHash::of(item));
     }

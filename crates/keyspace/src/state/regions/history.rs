@@ -1,7 +1,9 @@
-//! The histories of the keys that are not at rest: a base value, the effects that are not folded into it yet, and marks.
+//! The histories of the keys that are not at rest: a base value, the effects that are not folded into it yet,
+//! and marks.
 //!
-//! An effect before the fold point can no longer be preceded by another one. Folding runs it on the base and judges its conflicts. A key is
-//! folded when it is written again, or when the sweep reaches it. The sweep also drops the histories that nothing needs any more.
+//! An effect before the fold point can no longer be preceded by another one. Folding runs it on the base and
+//! judges its conflicts. A key is folded when it is written again, or when the sweep reaches it. The sweep
+//! also drops the histories that nothing needs any more.
 #![allow(clippy::disallowed_methods, reason = "memory accounting is node-local")]
 
 use std::sync::Arc;
@@ -24,8 +26,8 @@ use crate::state::versions::retention::measure::is_large;
 
 /// Sweeps and installs advance by ranges of hashes, of which there are this many.
 pub(crate) const RANGES: usize = 1 << 12;
-/// A range has one bucket at first, and this many from `SPLIT_LEN` histories on. The first change of a bucket after
-/// a snapshot copies it, and one exchange may change all. The layout is not replicated.
+/// A range has one bucket at first, and this many from `SPLIT_LEN` histories on. The first change of a bucket
+/// after a snapshot copies it, and one exchange may change all. The layout is not replicated.
 const BUCKETS_PER_RANGE_MAX: usize = 8;
 const SPLIT_LEN: usize = 160_000;
 /// The approximate memory of an effect and of a history, without their byte strings.
@@ -39,8 +41,8 @@ const FREED_MARKS_MAX: usize = 256;
 const DEFERRED_MAX: (usize, u64) = (4, 4096);
 /// In a sweep, dropping the marks of a member costs as much as visiting this many keys.
 const KEYS_PER_MARK: u64 = 6;
-/// One millisecond can have any number of effects on a key. From cluster version 8 on, a rebuild folds this many of them for each as many
-/// that it receives, and at least this many in a sweep.
+/// One millisecond can have any number of effects on a key. From cluster version 8 on, a rebuild folds this
+/// many of them for each as many that it receives, and at least this many in a sweep.
 const FOLD_STEP: usize = 64;
 
 /// A key with its database and its hash.
@@ -202,8 +204,8 @@ impl KeyHistory {
         self.effects.push(effect);
     }
 
-    /// The memory of the list of effects, which doubles as it grows. This follows from its length, because the real capacity differs
-    /// between nodes.
+    /// The memory of the list of effects, which doubles as it grows. This follows from its length, because
+    /// the real capacity differs between nodes.
     pub(super) fn capacity_bytes(&self) -> u64 {
         /// The memory of one effect in the list.
         const SLOT_BYTES: u64 = 48;
@@ -212,8 +214,9 @@ impl KeyHistory {
         self.effects.len().max(LEN_MIN).next_power_of_two() as u64 * SLOT_BYTES
     }
 
-    /// Drops the effects that have the changeset and the time of `next`, if that replaces the whole value and they take `bytes_min`. No
-    /// effect of another region can come between them. Returns their memory, or 0 if they stay.
+    /// Drops the effects that have the changeset and the time of `next`, if that replaces the whole value and
+    /// they take `bytes_min`. No effect of another region can come between them. Returns their memory, or 0
+    /// if they stay.
     pub(crate) fn drop_superseded(&mut self, next: &Effect, bytes_min: usize, fold: &mut Fold<'_>) -> u64 {
         if !next.op().is_whole() || self.lag != Lag::Effects(0) {
             return 0;
@@ -258,8 +261,9 @@ impl KeyHistory {
         }
     }
 
-    /// Returns the value that clients must see at `now_ms`, and ends the lag. `current` is the value that they see. The flag tells
-    /// whether the last effects have turned one into the other, each in order and without a failure or an expiry.
+    /// Returns the value that clients must see at `now_ms`, and ends the lag. `current` is the value that
+    /// they see. The flag tells whether the last effects have turned one into the other, each in order and
+    /// without a failure or an expiry.
     pub(crate) fn catch_up(
         &mut self,
         current: impl FnOnce() -> Option<Stored>,
@@ -326,7 +330,8 @@ impl KeyHistory {
             && self.lag == Lag::Effects(0)
     }
 
-    /// Whether the history can go without being folded: it has only whole values of one region, which all regions have seen.
+    /// Whether the history can go without being folded: it has only whole values of one region, which all
+    /// regions have seen.
     pub(crate) fn is_obsolete(&self, progress: &Progress) -> bool {
         let is_over = |effect: &Effect| {
             effect.time_ms < progress.point_ms
@@ -342,8 +347,8 @@ impl KeyHistory {
         self.base.is_none() && self.effects.is_empty() && self.marks.is_none()
     }
 
-    /// In a rebuild: whether the key has expired or was deleted, and no conflict with that is still expected. `is_new`: it did not exist
-    /// at the checkpoint.
+    /// In a rebuild: whether the key has expired or was deleted, and no conflict with that is still expected.
+    /// `is_new`: it did not exist at the checkpoint.
     pub(crate) fn has_ended(
         &self,
         progress: &Progress,
@@ -370,8 +375,8 @@ impl KeyHistory {
         self.effects.iter().any(|effect| effect.time_ms < progress.point_ms)
     }
 
-    /// Whether it has only a few recent effects of the region of `last`, which not all regions have seen yet. Such a history usually
-    /// becomes obsolete, and then never needs a new base or a mark.
+    /// Whether it has only a few recent effects of the region of `last`, which not all regions have seen yet.
+    /// Such a history usually becomes obsolete, and then never needs a new base or a mark.
     fn defers_fold(&self, fold: &Fold<'_>, last: &Effect) -> bool {
         let (count_max, bytes_max) = DEFERRED_MAX;
         let may_wait = |effect: &Effect| {
@@ -540,8 +545,8 @@ impl Histories {
             (self.sweep.1 + count, self.unfolded_bytes + bytes - folded_bytes);
     }
 
-    /// Folds the next keys, and drops the histories that `is_obsolete` accepts. It calls `dropped` for each of those. It visits
-    /// `keys_min` keys, and two more for each effect since the last sweep.
+    /// Folds the next keys, and drops the histories that `is_obsolete` accepts. It calls `dropped` for each
+    /// of those. It visits `keys_min` keys, and two more for each effect since the last sweep.
     pub(crate) fn sweep(
         &mut self,
         keys_min: u64,

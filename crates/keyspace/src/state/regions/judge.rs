@@ -18,8 +18,8 @@ use crate::state::storage::key::Key;
 
 /// A conflict keeps an overwritten collection of up to this many fields and bytes.
 const LOST_COLLECTION_MAX: (usize, usize) = (4096, 1 << 20);
-/// Beyond this many marks of members in a rebuild, a removal leaves none if no other region has seen its member. A collection whose
-/// members come and go would otherwise grow with the writes of a partition.
+/// Beyond this many marks of members in a rebuild, a removal leaves none if no other region has seen its
+/// member. A collection whose members come and go would otherwise grow with the writes of a partition.
 const MARKED_MEMBERS_MAX: usize = 4096;
 
 /// Lists the conflicts of one effect.
@@ -92,7 +92,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Lists the writes at, below and above the path that the effect has replaced. Returns the marks that the caller must free.
+    /// Lists the writes at, below and above the path that the effect has replaced. Returns the marks that the
+    /// caller must free.
     fn overwritten_at(
         &mut self,
         marks: &mut Marks,

@@ -8,8 +8,8 @@ use quorate_inject::{Bug, is_injected};
 
 use super::effect::{Op, number};
 
-/// A pop or an LSET looks for its element this far from where its writer saw it. A search of the whole list would make the merge cost
-/// the length of the list for each write.
+/// A pop or an LSET looks for its element this far from where its writer saw it. A search of the whole list
+/// would make the merge cost the length of the list for each write.
 const DISTANCE_MAX: usize = 128;
 
 /// Returns `None` if the effect fails in this place, although it may have removed some of its elements.
@@ -69,8 +69,8 @@ pub(crate) fn is_distinct(list: &List, index: usize) -> bool {
     near.take(4 * DISTANCE_MAX + 1).filter(|other| Some(*other) == element).count() == 1
 }
 
-/// The position of an element that had this index in a list of `old_len`, which is 0 if it was not distinct. Concurrent writes may have
-/// moved either end.
+/// The position of an element that had this index in a list of `old_len`, which is 0 if it was not distinct.
+/// Concurrent writes may have moved either end.
 fn find_near(list: &List, element: &[u8], index: usize, old_len: usize) -> Option<usize> {
     if old_len == 0 {
         return (list.get(index) == Some(element)).then_some(index);
@@ -85,7 +85,8 @@ fn find_near(list: &List, element: &[u8], index: usize, old_len: usize) -> Optio
     exact.or_else(|| places.into_iter().flat_map(near).min().map(|(_, at)| at))
 }
 
-/// Removes for each element the equal one that is nearest to an end, within `depth`. Returns whether all were found.
+/// Removes for each element the equal one that is nearest to an end, within `depth`. Returns whether all were
+/// found.
 fn remove_elements(list: &mut List, end: End, mut elements: &[&[u8]], depth: usize) -> bool {
     while let Some((first, rest)) = elements.split_first()
         && (list.peek(end) == Some(*first) || is_injected(Bug::PopByPosition))

@@ -1,5 +1,5 @@
-//! The replicated state of an active-active region. `docs/internals/active-active.md` describes the protocol, and [`crate::regions`] changes
-//! this state.
+//! The replicated state of an active-active region. `docs/internals/active-active.md` describes the protocol,
+//! and [`crate::regions`] changes this state.
 //!
 //! | module | contents |
 //! |---|---|
@@ -16,7 +16,8 @@
 //! | `recorder` | the old values of the keys that a command changes |
 //! | `snapshot` | serialization |
 //!
-//! The types that derive `Serialize` are stored and sent as postcard. A change of their fields needs a new cluster version.
+//! The types that derive `Serialize` are stored and sent as postcard. A change of their fields needs a new
+//! cluster version.
 
 pub(crate) mod arrivals;
 pub(crate) mod bases;
@@ -66,7 +67,8 @@ pub struct Regions {
     pub(crate) checkpoint: Option<MergeState>,
     /// A copy of the checkpoint that catches up with the changesets of all regions, and then replaces `live`.
     pub(crate) rebuild: Option<MergeState>,
-    /// After a rebuild has replaced `live`: the first range of hashes whose keys may still have their old values.
+    /// After a rebuild has replaced `live`: the first range of hashes whose keys may still have their old
+    /// values.
     pub(crate) installing: Option<usize>,
     pub(crate) conflicts: Conflicts,
     /// The flag of the cluster version that has this name; derived.
@@ -85,7 +87,8 @@ pub struct Regions {
     pub(crate) arrivals: Arrivals,
     /// The merge states that the current entry has dropped; not replicated.
     pub(crate) discarded: Vec<MergeState>,
-    /// The live histories and the checkpoint at the end of the membership, for the lost-writes file; not replicated.
+    /// The live histories and the checkpoint at the end of the membership, for the lost-writes file; not
+    /// replicated.
     pub(crate) at_removal: Option<Box<(Histories, Option<MergeState>)>>,
     /// Only for [`Bug::ReplayTearsTransaction`].
     pub(crate) postponed: Vec<(u64, usize, super::storage::key::Key)>,
@@ -112,7 +115,8 @@ pub(crate) struct Core {
     pub(crate) stored: Vector,
     /// The last changesets that this region's first copy contained. It never had their bytes.
     pub(crate) copied: Vector,
-    /// The changesets that members have seen, since the table last changed. No others of a removed region are valid (R158).
+    /// The changesets that members have seen, since the table last changed. No others of a removed region are
+    /// valid (R158).
     pub(crate) required: Vector,
     /// `region-history-max` of the last exchange.
     pub(crate) history_bytes_max: u64,
@@ -135,11 +139,13 @@ pub(crate) enum Phase {
     },
     #[default]
     Active,
-    /// It is no member any more. Its changesets from `next_void` on are void, and not listed yet. See also [`LAST_UNKNOWN`].
+    /// It is no member any more. Its changesets from `next_void` on are void, and not listed yet. See also
+    /// [`LAST_UNKNOWN`].
     Removed { next_void: u64 },
 }
 
-/// The last valid changeset of a region whose history has forked, until the other regions have removed it and told it the number.
+/// The last valid changeset of a region whose history has forked, until the other regions have removed it and
+/// told it the number.
 pub const LAST_UNKNOWN: u64 = u64::MAX - 1;
 
 /// How the changesets of another region arrive.
@@ -230,8 +236,9 @@ impl Regions {
         has_changed
     }
 
-    /// Changes the history of a key. A key without one is at rest, and `at_rest` returns its value. That value also goes into the checkpoint
-    /// and the rebuild, which lack exactly the keys that have been at rest since the checkpoint.
+    /// Changes the history of a key. A key without one is at rest, and `at_rest` returns its value. That
+    /// value also goes into the checkpoint and the rebuild, which lack exactly the keys that have been at
+    /// rest since the checkpoint.
     pub(crate) fn change_history<R>(
         &mut self,
         target: Target,
@@ -271,8 +278,9 @@ impl Regions {
         state.keys.change(id, create, &mut fold, change)
     }
 
-    /// Appends an effect of this region to the key's history and to the open changeset. With `compacts`, a large changeset loses the
-    /// effects that a new whole value supersedes, so that a script may replace a key any number of times.
+    /// Appends an effect of this region to the key's history and to the open changeset. With `compacts`, a
+    /// large changeset loses the effects that a new whole value supersedes, so that a script may replace a
+    /// key any number of times.
     pub(crate) fn add_own(
         &mut self,
         id: KeyId<'_>,

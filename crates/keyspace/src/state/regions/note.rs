@@ -34,10 +34,12 @@ pub(crate) enum Note {
     Job(Option<(usize, Vec<u8>, u64)>),
     /// A command with its database, which the lost-writes file has in place of its effects.
     Command(usize, Vec<Vec<u8>>),
-    /// This many effects before it are those of one command, script or transaction that has written a JSON document.
+    /// This many effects before it are those of one command, script or transaction that has written a JSON
+    /// document.
     Transaction(usize),
-    /// From cluster version 9 on, the same for any command, script or transaction. If it has decided on data, `reads` has the keys that
-    /// it has used and not written. A key in [`NOTE_DB`] stands for keys that it has read without naming them.
+    /// From cluster version 9 on, the same for any command, script or transaction. If it has decided on data,
+    /// `reads` has the keys that it has used and not written. A key in [`NOTE_DB`] stands for keys that it
+    /// has read without naming them.
     Write { effects: usize, reads: Option<Vec<DbKey>> },
 }
 
@@ -58,7 +60,8 @@ impl Note {
     }
 }
 
-/// The notes that a rebuild has received. They take effect with its keys, because a takeover may still make them void (R208).
+/// The notes that a rebuild has received. They take effect with its keys, because a takeover may still make
+/// them void (R208).
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PendingNotes {
     /// Encoded, and sorted by session and sequence number.
@@ -69,7 +72,8 @@ pub(crate) struct PendingNotes {
 }
 
 impl PendingNotes {
-    /// Takes an encoded note. Unless it `is_new`, it has already taken effect. Of each session, one window of results stays.
+    /// Takes an encoded note. Unless it `is_new`, it has already taken effect. Of each session, one window of
+    /// results stays.
     pub(crate) fn add(&mut self, bytes: &[u8], is_new: bool) {
         match from_bytes(bytes) {
             Ok(Note::Capture { name, .. }) if is_new => {

@@ -1,4 +1,5 @@
-//! Which changesets a merge state has applied, and what follows from that: the fold point, and what all regions have seen.
+//! Which changesets a merge state has applied, and what follows from that: the fold point, and what all
+//! regions have seen.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +35,8 @@ pub(crate) enum Presence {
 pub(crate) struct Peer {
     pub(crate) name: String,
     pub(crate) presence: Presence,
-    /// Its last whole changeset. Before the first, this has the number 0 and describes the moment at which it was added.
+    /// Its last whole changeset. Before the first, this has the number 0 and describes the moment at which it
+    /// was added.
     pub(crate) last: Header,
     /// The number and checksum of its last changeset or part.
     pub(crate) received: (u64, u64),
@@ -43,7 +45,8 @@ pub(crate) struct Peer {
     pub(crate) pauses: Vec<Pause>,
 }
 
-/// The first changeset after a time without any. A rollback leaves such a pause, which covers the changesets that it has lost (R206).
+/// The first changeset after a time without any. A rollback leaves such a pause, which covers the changesets
+/// that it has lost (R206).
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Pause {
     pub(crate) number: u64,
@@ -52,7 +55,8 @@ pub(crate) struct Pause {
 }
 
 impl Peer {
-    /// Whether a changeset with this number and closing time belongs to another history of the region. Closing times never decrease.
+    /// Whether a changeset with this number and closing time belongs to another history of the region.
+    /// Closing times never decrease.
     pub(crate) fn contradicts(&self, (number, closed_ms): (u64, u64)) -> bool {
         let pauses = self.pauses.iter().filter(|_| !is_injected(Bug::PausesIgnored));
         let ends = |pause: &Pause| {
@@ -109,8 +113,9 @@ impl Progress {
         others.map(|(_, peer)| number_in(&peer.last.seen, region)).max().unwrap_or(0)
     }
 
-    /// Whether a key that was created after the checkpoint may outlive its deletion in another region. Such a region lacks the deletion,
-    /// and shares a later changeset than the checkpoint's with the deleting region.
+    /// Whether a key that was created after the checkpoint may outlive its deletion in another region. Such a
+    /// region lacks the deletion, and shares a later changeset than the checkpoint's with the deleting
+    /// region.
     pub(crate) fn may_outlive(&self, deletion: &Origin, checkpoint: &Self) -> bool {
         let of_deleter = |region| {
             if region == deletion.region { deletion.number } else { number_in(&deletion.seen, region) }
@@ -152,9 +157,11 @@ impl Progress {
         }
     }
 
-    /// Learns the members of a table that came with this changeset, and follows the table if it is newer. Returns whether it is.
+    /// Learns the members of a table that came with this changeset, and follows the table if it is newer.
+    /// Returns whether it is.
     ///
-    /// A new member starts from a copy that contains the changeset, so its effects are later and have seen it.
+    /// A new member starts from a copy that contains the changeset, so its effects are later and have seen
+    /// it.
     pub(crate) fn learn(&mut self, table: &Table, carrier: &Header) -> bool {
         for member in &table.members {
             self.peers.entry(member.id).or_insert_with(|| {
@@ -217,7 +224,8 @@ impl Progress {
         }
     }
 
-    /// A removed region's last changeset is the last one that any member had seen when it confirmed the removal (R158).
+    /// A removed region's last changeset is the last one that any member had seen when it confirmed the
+    /// removal (R158).
     fn end_removed_regions(&mut self, me: RegionId) {
         let members = || self.table.members.iter().filter_map(|member| self.peers.get(&member.id));
         // In a rebuild, this region's own changesets arrive like those of others.

@@ -1,4 +1,5 @@
-//! Collects the keys that a command changes, with their old values, until the command's effects are derived from them.
+//! Collects the keys that a command changes, with their old values, until the command's effects are derived
+//! from them.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +29,8 @@ pub(crate) struct Touched {
     pub(crate) key: Key,
     /// Its old expiry time, or 0. `None` if the key did not exist.
     pub(crate) expiry_ms: Option<u64>,
-    /// Its old value, if the key's history or the translation needs it. Keeping a value makes the change copy a part of it.
+    /// Its old value, if the key's history or the translation needs it. Keeping a value makes the change copy
+    /// a part of it.
     pub(crate) value: Option<Value>,
     /// The old value was deleted or replaced, not changed in place.
     pub(crate) is_replaced: bool,
@@ -47,7 +49,8 @@ pub(crate) struct Recorder {
     pub(crate) touched: Vec<Touched>,
     /// Effects that may still be rolled back.
     pub(crate) staged: Vec<(Touched, SmallVec<SmallBytes, 1>)>,
-    /// The keys of `staged` that were added under an undo log. Only the first effect on a key needs its old value.
+    /// The keys of `staged` that were added under an undo log. Only the first effect on a key needs its old
+    /// value.
     pub(crate) staged_keys: BTreeSet<DbKey>,
     /// The effects of the running command follow from its arguments.
     pub(crate) ignores_old_values: bool,
@@ -184,8 +187,8 @@ impl Keyspace {
         result
     }
 
-    /// Runs the expiry of a key or of some of its members. Each region expires keys by itself, and keeps the old value until no earlier write
-    /// can arrive any more (R166).
+    /// Runs the expiry of a key or of some of its members. Each region expires keys by itself, and keeps the
+    /// old value until no earlier write can arrive any more (R166).
     #[inline]
     pub(crate) fn expiring<R>(&mut self, id: KeyId<'_>, expire: impl FnOnce(&mut Self) -> R) -> R {
         if self.observers.regions.is_none() {

@@ -109,7 +109,8 @@ fn initial(op: Op, args: &[&[u8]], rules: &EncodingRules) -> Option<Value> {
     })
 }
 
-/// Runs an effect at its time. Returns false if it fails in this place: a wrong type, an overflow, or an element that is already popped.
+/// Runs an effect at its time. Returns false if it fails in this place: a wrong type, an overflow, or an
+/// element that is already popped.
 pub(crate) fn run(key: &mut Option<Stored>, effect: &Effect, rules: &EncodingRules) -> bool {
     expire(key, effect.time_ms, rules);
     let (op, (expiry_ms, args), existed) = (effect.op(), effect.parse(), key.is_some());

@@ -161,7 +161,8 @@ impl Writer {
     }
 }
 
-/// Releases each bucket that is written. Millions of histories that only this clone still has would take a second to free at the end.
+/// Releases each bucket that is written. Millions of histories that only this clone still has would take a
+/// second to free at the end.
 fn next_of_keys(
     keys: &mut Histories,
     Cursor { bucket, at, mark, field, .. }: &mut Cursor,

@@ -3,7 +3,8 @@
 use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
-/// Identifies a region within its group. An ID is never reused, and the IDs of members differ in their [slot](slot_of).
+/// Identifies a region within its group. An ID is never reused, and the IDs of members differ in their
+/// [slot](slot_of).
 pub type RegionId = u32;
 
 /// The most regions in a group.
@@ -11,7 +12,8 @@ pub const REGIONS_MAX: usize = 5;
 /// The number of slots.
 pub(crate) const SLOTS: u32 = u8::BITS;
 
-/// The bit of a region in a [`RegionSet`]. It is also the remainder of the fencing tokens that the region issues.
+/// The bit of a region in a [`RegionSet`]. It is also the remainder of the fencing tokens that the region
+/// issues.
 pub(crate) fn slot_of(region: RegionId) -> u32 {
     region % SLOTS
 }
@@ -112,7 +114,8 @@ pub(crate) enum Service {
         is_settled: bool,
     },
     Removed,
-    /// Like `Removed`, but the other regions may not know. From cluster version 8 on, because scripts see the text of the error.
+    /// Like `Removed`, but the other regions may not know. From cluster version 8 on, because scripts see the
+    /// text of the error.
     Forked,
 }
 
@@ -211,7 +214,8 @@ impl Placement {
 
     /// Where a command with this scope runs. A region that does not serve refuses the command itself.
     ///
-    /// A ONCE request runs in the region of its session, or else in the first one that can run it. A retry then finds its result there.
+    /// A ONCE request runs in the region of its session, or else in the first one that can run it. A retry
+    /// then finds its result there.
     #[must_use]
     pub fn destination(&self, scope: Scope) -> Destination {
         if !self.is_active() {

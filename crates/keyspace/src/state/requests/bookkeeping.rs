@@ -2,9 +2,11 @@
 //!
 //! Two rules keep it from taking the memory of the keys:
 //!
-//! - From cluster version 9 on, apply limits each kind that clients can enlarge at will to a share of `maxmemory`. The counts for that
-//!   depend only on the contents, so that all replicas decide alike. **Their constants are part of the cluster version.**
-//! - All kinds together count towards `maxmemory` with at most one such share. That concerns only the leader, at any cluster version.
+//! - From cluster version 9 on, apply limits each kind that clients can enlarge at will to a share of
+//!   `maxmemory`. The counts for that depend only on the contents, so that all replicas decide alike. **Their
+//!   constants are part of the cluster version.**
+//! - All kinds together count towards `maxmemory` with at most one such share. That concerns only the leader,
+//!   at any cluster version.
 
 use quorate_data::error::CommandError;
 use quorate_data::types::stream::Group;
@@ -16,15 +18,19 @@ use crate::state::keyspace::Keyspace;
 
 /// Each kind may take this fraction of `maxmemory`.
 const SHARE_DIVISOR: usize = 4;
-/// Each kind may take this much in any case, even while memory is short. Clients need scripts and sessions to drain a full database.
+/// Each kind may take this much in any case, even while memory is short. Clients need scripts and sessions to
+/// drain a full database.
 const RESERVE_BYTES: usize = 1 << 20;
-/// A command of this size may always block. A connection has only one, and takes more memory than that itself.
+/// A command of this size may always block. A connection has only one, and takes more memory than that
+/// itself.
 const SMALL_BLOCKED_BYTES: usize = 4 << 10;
-/// While memory is short, a read creates its consumer only in a group with fewer than this many, and only with a name up to this length.
+/// While memory is short, a read creates its consumer only in a group with fewer than this many, and only
+/// with a name up to this length.
 const RESERVE_CONSUMERS: usize = 1000;
 const RESERVE_NAME_BYTES: usize = 1 << 10;
 
-/// The excess that does not count is at most `maxmemory`, or this if it is more. Older cluster versions have no other limit for some kinds.
+/// The excess that does not count is at most `maxmemory`, or this if it is more. Older cluster versions have
+/// no other limit for some kinds.
 const EXCESS_BYTES: usize = 64 << 20;
 
 pub(crate) const NO_ROOM_FOR_BLOCKED: CommandError = CommandError::fixed(
@@ -61,7 +67,8 @@ impl Keyspace {
     pub(crate) fn has_room_for_bookkeeping(&self, before: usize, after: usize) -> bool {
         let Some(share) = self.bookkeeping_share() else { return true };
 
-        // The nodes copy state that was admitted before. In a locked shard, only a committed transaction runs (R28).
+        // The nodes copy state that was admitted before. In a locked shard, only a committed transaction runs
+        // (R28).
         let is_admitted = self.caller == NODE_USER || self.txn_locks.is_shard_locked();
         let bytes_max = if self.memory_short { RESERVE_BYTES } else { share };
         is_admitted || after <= before || after <= bytes_max
@@ -83,7 +90,8 @@ impl Keyspace {
         if self.has_room_for_bookkeeping(before, after) { Ok(()) } else { Err(NO_ROOM_FOR_SCRIPTS) }
     }
 
-    /// Refuses libraries beyond the share of loaded scripts and function libraries. With `flushes`, they replace all others.
+    /// Refuses libraries beyond the share of loaded scripts and function libraries. With `flushes`, they
+    /// replace all others.
     pub(crate) fn check_room_for_libraries<'a>(
         &self,
         new: impl IntoIterator<Item = (&'a String, &'a Library)>,
@@ -96,8 +104,8 @@ impl Keyspace {
         if self.has_room_for_bookkeeping(before, after) { Ok(()) } else { Err(NO_ROOM_FOR_SCRIPTS) }
     }
 
-    /// Refuses a new consumer beyond the reserve of its group, while memory is short. Reads and claims create consumers, and are not
-    /// refused as a whole, because they drain a stream (R68).
+    /// Refuses a new consumer beyond the reserve of its group, while memory is short. Reads and claims create
+    /// consumers, and are not refused as a whole, because they drain a stream (R68).
     pub(crate) fn check_room_for_consumer(&self, group: &Group, name: &[u8]) -> Result<(), CommandError> {
         if !self.memory_short || self.bookkeeping_share().is_none() || group.consumer(name).is_some() {
             return Ok(());
@@ -114,7 +122,8 @@ impl Keyspace {
         }
     }
 
-    /// Drops the ONCE sessions that exceed their share. Called at the end of each entry, which covers all ways to record a result.
+    /// Drops the ONCE sessions that exceed their share. Called at the end of each entry, which covers all
+    /// ways to record a result.
     #[inline]
     pub(crate) fn limit_sessions(&mut self) {
         if self.meta.sessions.len() > 0 && self.level().bounds_bookkeeping {

@@ -1,8 +1,9 @@
 //! [`Budget`]: the work and the memory that the current request and its log entry have used (R217).
 //!
-//! A request is a command or a transaction of an entry, a job, or the retry of a blocked command. Its commands are charged before they
-//! run. The charges for stored bytes ignore what a command overwrites or deletes, so their sum is an upper bound. Once that sum is large, the
-//! written keys are recorded. Before a request is refused, the present size of those keys replaces the sum.
+//! A request is a command or a transaction of an entry, a job, or the retry of a blocked command. Its
+//! commands are charged before they run. The charges for stored bytes ignore what a command overwrites or
+//! deletes, so their sum is an upper bound. Once that sum is large, the written keys are recorded. Before a
+//! request is refused, the present size of those keys replaces the sum.
 //!
 //! All of this depends only on the log, so every replica refuses the same command.
 
@@ -22,7 +23,8 @@ pub(crate) const BYTES_PER_STEP: u64 = 32;
 
 /// The memory of a key without its name and its value, including the record that it was written.
 const KEY_BYTES: u64 = 160;
-/// The written keys are measured again after this part of the limit has been charged, so that measuring takes amortized constant time.
+/// The written keys are measured again after this part of the limit has been charged, so that measuring takes
+/// amortized constant time.
 const MEASUREMENT_PARTS: u64 = 16;
 /// The keys of an entry are recorded once it has built this part of what it may.
 const UNTRACKED_BUILT_PARTS: u64 = 8;
@@ -126,7 +128,8 @@ struct Usage {
     stored: u64,
     /// The bytes that it has been charged beyond its arguments. A measurement does not lower them.
     built: u64,
-    /// The part of `stored` that no measurement finds: from before its keys were recorded, or [outside the keys](Keyspace::charge_retained).
+    /// The part of `stored` that no measurement finds: from before its keys were recorded, or [outside the
+    /// keys](Keyspace::charge_retained).
     untracked: u64,
     /// The bytes of its [effects](Keyspace::charge_effects) that are not in `stored`.
     uncounted_effects: u64,
@@ -142,7 +145,8 @@ pub(crate) struct Budget {
     limits: Limits,
     /// The finished requests of the entry.
     entry: Usage,
-    /// The keys that they have written, once those are recorded. [`Keyspace::written`] has those of the current request.
+    /// The keys that they have written, once those are recorded. [`Keyspace::written`] has those of the
+    /// current request.
     entry_keys: Option<WrittenKeys>,
     request: Usage,
 
@@ -216,7 +220,8 @@ impl Budget {
         self.entry.built > self.limits.built_bytes / UNTRACKED_BUILT_PARTS
     }
 
-    /// The stored bytes from which memory is short for the rest of the entry. The room for arguments does not cover what commands build.
+    /// The stored bytes from which memory is short for the rest of the entry. The room for arguments does not
+    /// cover what commands build.
     fn entry_bytes_max(&self) -> u64 {
         let Limits { bytes, built_bytes, .. } = self.limits;
         if self.entry.built > built_bytes { built_bytes.min(bytes / 2) } else { bytes / 2 }
@@ -238,7 +243,8 @@ impl Budget {
         self.request.steps = steps;
     }
 
-    /// Takes back the work of a dry run of a transaction. The real run follows, and a speculative execution has no dry run.
+    /// Takes back the work of a dry run of a transaction. The real run follows, and a speculative execution
+    /// has no dry run.
     pub(crate) fn forget_dry_run(&mut self) {
         self.request.steps = 0;
     }
@@ -257,7 +263,8 @@ impl Budget {
             || bytes <= host_bytes - self.request.stored.min(host_bytes / 2)
     }
 
-    /// Whether work that cannot be refused has taken the request far beyond a limit. Optional parts of it are then left out.
+    /// Whether work that cannot be refused has taken the request far beyond a limit. Optional parts of it are
+    /// then left out.
     pub(crate) fn is_overdrawn(&self) -> bool {
         let Limits { steps, bytes, .. } = self.limits;
         self.request.steps > steps || self.request.stored > bytes.saturating_add(bytes / 2)
@@ -277,7 +284,8 @@ impl Budget {
         self.entry.stored + self.request.stored > self.entry_bytes_max()
     }
 
-    /// The memory limit of the request. It shrinks only after memory has become short, so no entry stores more than 1.5 times the limit.
+    /// The memory limit of the request. It shrinks only after memory has become short, so no entry stores
+    /// more than 1.5 times the limit.
     fn bytes_max(&self) -> u64 {
         self.limits.bytes.saturating_sub(self.entry.stored.saturating_sub(self.limits.bytes / 2))
     }
@@ -309,7 +317,8 @@ impl Budget {
 }
 
 impl Keyspace {
-    /// The charges of the last request: its steps, its stored bytes, and the largest temporary memory of its commands.
+    /// The charges of the last request: its steps, its stored bytes, and the largest temporary memory of its
+    /// commands.
     #[must_use]
     pub fn last_charge(&self) -> Charge {
         self.budget.charged()
@@ -359,7 +368,8 @@ impl Keyspace {
         }
     }
 
-    /// Adds the keys of a finished request to those of the entry. If those exceed half of the limit, memory is short for the rest of it.
+    /// Adds the keys of a finished request to those of the entry. If those exceed half of the limit, memory
+    /// is short for the rest of it.
     #[cold]
     fn end_large_request(&mut self, mut request: Usage) {
         if !self.level().charges_commands {
@@ -428,14 +438,16 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Charges memory that a command has found itself to need. Call it before the keys are written. Only the next command can be refused.
+    /// Charges memory that a command has found itself to need. Call it before the keys are written. Only the
+    /// next command can be refused.
     pub(crate) fn charge_bytes(&mut self, stored: u64, temporary: u64) {
         let charged = self.charge(Charge { steps: 0, stored, temporary }, || true);
         debug_assert!(charged.is_ok(), "a command that must run is not refused");
         self.budget.note_built(stored);
     }
 
-    /// Charges memory outside the keys, such as the changes that a region records. Deleting the keys does not free it.
+    /// Charges memory outside the keys, such as the changes that a region records. Deleting the keys does not
+    /// free it.
     ///
     /// Only what every replica retains may be charged. A holder that is local to a node must limit itself.
     pub(crate) fn charge_retained(&mut self, bytes: u64) {
@@ -447,7 +459,8 @@ impl Keyspace {
 
     /// Charges the memory of effects that a region records, and takes back that of the `superseded` ones.
     ///
-    /// Effects do not count towards `maxmemory`. They take the same part of the request's limit as they take of the host's allowance.
+    /// Effects do not count towards `maxmemory`. They take the same part of the request's limit as they take
+    /// of the host's allowance.
     pub(crate) fn charge_effects(&mut self, added: u64, superseded: u64) {
         let Limits { bytes, host_bytes, .. } = self.budget.limits;
         let parts = if host_bytes == u64::MAX { 1 } else { (host_bytes / bytes.max(1)).max(1) };
@@ -510,7 +523,8 @@ impl Keyspace {
         if request.stored + needed <= bytes_max { Ok(()) } else { Err(Exceeded::Memory) }
     }
 
-    /// Lowers the stored bytes to the size that the written keys have now, and forgets those that no longer exist.
+    /// Lowers the stored bytes to the size that the written keys have now, and forgets those that no longer
+    /// exist.
     fn measure(&self, usage: &mut Usage, keys: &mut WrittenKeys) {
         let mut bytes = usage.untracked;
         keys.retain(|(db, key), _| {
@@ -526,7 +540,8 @@ impl Keyspace {
         usage.measured = usage.stored;
     }
 
-    /// Called when databases are swapped. The recorded keys can then no longer be found, so their charges stay.
+    /// Called when databases are swapped. The recorded keys can then no longer be found, so their charges
+    /// stay.
     pub(in crate::state) fn keep_charges(&mut self) {
         let budget = &mut self.budget;
         budget.request.untracked = budget.request.stored;

@@ -1,7 +1,8 @@
 //! [`MemoryStamp`]: how much memory the leader's host can spare for a log entry.
 //!
-//! The leader stamps an entry before it has applied the earlier ones, and those may use the same free memory. So the state has a
-//! generation bit, which each entry with a large write flips. A stamp of the other generation is outdated, and allows only a small part.
+//! The leader stamps an entry before it has applied the earlier ones, and those may use the same free memory.
+//! So the state has a generation bit, which each entry with a large write flips. A stamp of the other
+//! generation is outdated, and allows only a small part.
 
 /// The replicated setting that exists while the generation bit is set.
 pub(crate) const GENERATION_SETTING: &str = "memory.generation";
@@ -14,7 +15,8 @@ const GENERATION_BIT: u8 = 1 << 7;
 const MANTISSA_BITS: u32 = 2;
 const EXPONENT_MIN: u32 = 22;
 
-/// One byte of the header of an entry: the generation bit, and an allowance that is rounded down by less than 20 %. 0 means no limit.
+/// One byte of the header of an entry: the generation bit, and an allowance that is rounded down by less than
+/// 20 %. 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryStamp(pub u8);
 

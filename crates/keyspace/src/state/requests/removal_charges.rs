@@ -1,7 +1,7 @@
 //! Charges the work of removing data (R217).
 //!
-//! That work counts towards `request-steps-max`. A script does not pay for it: the commands that added the data have done so, and a script
-//! must be able to delete a value of any size.
+//! That work counts towards `request-steps-max`. A script does not pay for it: the commands that added the
+//! data have done so, and a script must be able to delete a value of any size.
 
 use quorate_data::value::Value;
 

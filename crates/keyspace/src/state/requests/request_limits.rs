@@ -44,7 +44,8 @@ impl Limits {
         interpreter_bytes: u64::MAX,
     };
 
-    /// Lowers the memory limit. `payload_share` is the part of `bytes` for storing the arguments of the commands.
+    /// Lowers the memory limit. `payload_share` is the part of `bytes` for storing the arguments of the
+    /// commands.
     fn lower_to(&mut self, bytes: u64, payload_share: u64) {
         let untracked_bytes = ((bytes - 2 * payload_share) / UNTRACKED_PARTS).saturating_add(payload_share);
         self.bytes = self.bytes.min(bytes);
@@ -53,7 +54,8 @@ impl Limits {
 }
 
 impl Keyspace {
-    /// Tells the keyspace how much memory its host has left, or `None` if that is unknown. Only reads outside the log depend on it.
+    /// Tells the keyspace how much memory its host has left, or `None` if that is unknown. Only reads outside
+    /// the log depend on it.
     pub fn set_free_memory(&self, bytes: Option<u64>) {
         self.free_memory.store(bytes.unwrap_or(u64::MAX), Relaxed);
     }
@@ -112,14 +114,16 @@ impl Keyspace {
         limits
     }
 
-    /// Whether the leader had not applied the last large write when it measured its memory. A workspace runs at once.
+    /// Whether the leader had not applied the last large write when it measured its memory. A workspace runs
+    /// at once.
     fn is_outdated(&self, stamp: MemoryStamp) -> bool {
         stamp.generation() != self.settings.memory_generation
             && self.access_set.is_none()
             && !is_injected(Bug::OutdatedMemoryStamp)
     }
 
-    /// Called at the end of an entry that has stored up to `bytes`. After a large write, the stamps of the entries in flight are outdated.
+    /// Called at the end of an entry that has stored up to `bytes`. After a large write, the stamps of the
+    /// entries in flight are outdated.
     pub(in crate::state) fn outdate_stamps(&mut self, stamp: MemoryStamp, bytes: u64) {
         let is_large = stamp.allowance().is_some_and(|allowance| bytes > 2 * allowance / OUTDATED_PARTS);
         // A second flip would make the outdated stamps valid again.

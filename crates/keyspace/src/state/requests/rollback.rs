@@ -1,8 +1,8 @@
 //! Rollback of an element that turns out, while it runs, to need another shard or a locked key (R37).
 //!
-//! The primitives that change keys save the old records, as they do for a snapshot scan. Clones share memory and take constant time. A
-//! command on a whole database is rejected before it runs, except in a job that has all keys available
-//! ([`Keyspace::begin_undo_of_all_keys`]).
+//! The primitives that change keys save the old records, as they do for a snapshot scan. Clones share memory
+//! and take constant time. A command on a whole database is rejected before it runs, except in a job that has
+//! all keys available ([`Keyspace::begin_undo_of_all_keys`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -122,7 +122,8 @@ impl UndoLog {
 }
 
 impl Keyspace {
-    /// Like [`Self::modify`], for a string that may grow, and otherwise changes only within these byte ranges.
+    /// Like [`Self::modify`], for a string that may grow, and otherwise changes only within these byte
+    /// ranges.
     pub(crate) fn modify_ranges(
         &mut self,
         db: usize,
@@ -172,7 +173,8 @@ impl Keyspace {
         }));
     }
 
-    /// As [`Self::begin_undo`], in the only shard while nothing is locked. Commands on whole databases run, and can be undone.
+    /// As [`Self::begin_undo`], in the only shard while nothing is locked. Commands on whole databases run,
+    /// and can be undone.
     pub(crate) fn begin_undo_of_all_keys(&mut self) {
         self.begin_undo();
         if let Some(undo) = &mut self.observers.undo {
@@ -228,7 +230,8 @@ impl Keyspace {
         self.observers.undo.as_ref().map(|undo| Arc::clone(&undo.rerouted)).unwrap_or_default()
     }
 
-    /// Whether an undo log is active. The running command is then restricted to changes that can be rolled back.
+    /// Whether an undo log is active. The running command is then restricted to changes that can be rolled
+    /// back.
     pub(crate) fn can_undo(&self) -> bool {
         self.observers.undo.is_some()
     }

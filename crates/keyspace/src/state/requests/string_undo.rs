@@ -52,8 +52,8 @@ impl EditedStrings {
         long_string(record).and_then(|_| self.0.remove(&(db, record.key.as_bytes().into())))
     }
 
-    /// Saves ranges of a string that has `saved_bytes` of undo records. Returns `None` if the whole record must be saved instead, so
-    /// that the undo records never outgrow the string.
+    /// Saves ranges of a string that has `saved_bytes` of undo records. Returns `None` if the whole record
+    /// must be saved instead, so that the undo records never outgrow the string.
     pub(in crate::state) fn save(
         &mut self,
         db: usize,

@@ -5,12 +5,14 @@ use std::fmt;
 
 use crate::state::keyspace::Keyspace;
 
-/// The setting that counts how often the logs were closed. Another log than log 0 keeps the value from its bootstrap.
+/// The setting that counts how often the logs were closed. Another log than log 0 keeps the value from its
+/// bootstrap.
 pub(crate) const LOG_GENERATION_SETTING: &str = "shards.generation";
 /// The setting of log 0 that holds the [`LastClose`], as `time-ms node:start ...`.
 pub(crate) const CLOSED_SETTING: &str = "shards.closed";
 
-/// The prefix of the settings of log 0 in which its leader records the latest run of each member, as `start nonce`.
+/// The prefix of the settings of log 0 in which its leader records the latest run of each member, as
+/// `start nonce`.
 pub const START_PREFIX: &str = "member.start.";
 
 /// The generation of logs that these replicated settings belong to.
@@ -58,7 +60,8 @@ impl Keyspace {
         LastClose::of(self.metadata()).map(|close| close.time_ms)
     }
 
-    /// In log 0: the nodes that have not restarted since the other logs were last closed. Some may be down, or no longer members.
+    /// In log 0: the nodes that have not restarted since the other logs were last closed. Some may be down,
+    /// or no longer members.
     #[must_use]
     pub fn nodes_running_since_close(&self) -> Vec<u64> {
         let at_close = LastClose::of(self.metadata()).map(|close| close.runs).unwrap_or_default();
@@ -74,8 +77,9 @@ impl Keyspace {
         })
     }
 
-    /// Whether this is log 0, and the only log since a close. It then grants no lock, because a closed log could never resolve one, and
-    /// because the gateway nodes of one log do not keep pipelines in order behind locks (R40). `QUORATE LOAD` runs without clients.
+    /// Whether this is log 0, and the only log since a close. It then grants no lock, because a closed log
+    /// could never resolve one, and because the gateway nodes of one log do not keep pipelines in order
+    /// behind locks (R40). `QUORATE LOAD` runs without clients.
     pub(crate) fn refuses_locks(&self) -> bool {
         self.slot_map.is_none()
             && self.log_generation() > 0

@@ -1,5 +1,5 @@
-//! The keys of a slot migration leg. Tables are not indexed by slot, so the migrating node scans all keys once, in slices, and also records
-//! the keys that are created meanwhile. Not replicated state.
+//! The keys of a slot migration leg. Tables are not indexed by slot, so the migrating node scans all keys
+//! once, in slices, and also records the keys that are created meanwhile. Not replicated state.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -79,8 +79,9 @@ impl Keyspace {
         found.next.is_some()
     }
 
-    /// Calls `take` with the database and record of each key of a leg, in rank order, until it returns true, and then with the remaining
-    /// keys of the same rank. Returns the rank at which to continue, or `None` if the inventory does not cover the leg.
+    /// Calls `take` with the database and record of each key of a leg, in rank order, until it returns true,
+    /// and then with the remaining keys of the same rank. Returns the rank at which to continue, or `None` if
+    /// the inventory does not cover the leg.
     pub(crate) fn take_from_leg<'a>(
         &'a self,
         leg: &MigrationLeg,

@@ -1,7 +1,7 @@
 //! The number of keys in each shard of a [shard table](super::slot_map::table). Not replicated state.
 //!
-//! After a change of the table, a scan recounts the keys in hash order, in slices. Meanwhile a key that is created or removed changes the
-//! counts only if the scan has passed its hash.
+//! After a change of the table, a scan recounts the keys in hash order, in slices. Meanwhile a key that is
+//! created or removed changes the counts only if the scan has passed its hash.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -43,7 +43,8 @@ impl ShardCounts {
         }
     }
 
-    /// Continues the scan within `budget` keys. If it has finished, adds the counts to `sums` and returns true.
+    /// Continues the scan within `budget` keys. If it has finished, adds the counts to `sums` and returns
+    /// true.
     pub(in crate::state) fn count(
         &self,
         table: &Table,
@@ -73,8 +74,8 @@ impl ShardCounts {
 }
 
 impl Keyspace {
-    /// The number of keys in each shard of a table, including expired keys that are not reclaimed yet. For a new `slot_map` each call
-    /// counts about `budget` keys, and the result is `None` until all are counted.
+    /// The number of keys in each shard of a table, including expired keys that are not reclaimed yet. For a
+    /// new `slot_map` each call counts about `budget` keys, and the result is `None` until all are counted.
     #[must_use]
     pub fn keys_by_shard(&self, slot_map: &Arc<SlotMap>, mut budget: usize) -> Option<Vec<u64>> {
         let mut sums = vec![0; slot_map.count()];

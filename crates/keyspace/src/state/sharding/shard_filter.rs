@@ -55,8 +55,8 @@ impl PartialEq for ShardFilter {
 }
 
 impl Keyspace {
-    /// The number of live keys of a database in some shards of the shard table. The first calls for a new table count about `budget` keys
-    /// each, and return `None` until all are counted.
+    /// The number of live keys of a database in some shards of the shard table. The first calls for a new
+    /// table count about `budget` keys each, and return `None` until all are counted.
     #[must_use]
     pub fn live_keys_in(&self, filter: &ShardFilter, db: usize, mut budget: usize) -> Option<usize> {
         let (database, mut sums) = (self.databases.get(db)?, vec![0; filter.slot_map.count()]);

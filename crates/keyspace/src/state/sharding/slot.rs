@@ -3,8 +3,8 @@
 /// The number of hash slots.
 pub const SLOTS: u16 = 16_384;
 
-/// The slot of a key: CRC16/XMODEM of its hash tag. That is the text between the first `{` and the next `}` if it is not empty, or else the
-/// whole key.
+/// The slot of a key: CRC16/XMODEM of its hash tag. That is the text between the first `{` and the next `}`
+/// if it is not empty, or else the whole key.
 #[must_use]
 pub fn slot(key: &[u8]) -> u16 {
     crc16(hash_tag(key)) % SLOTS

@@ -67,7 +67,8 @@ impl Contents {
         Self { scan, large: VecDeque::new(), buffer: Vec::new() }
     }
 
-    /// Writes the old string with this hash now: its rest to `sink` if it has begun, and otherwise all of it to `aside`.
+    /// Writes the old string with this hash now: its rest to `sink` if it has begun, and otherwise all of it
+    /// to `aside`.
     pub(in crate::state) fn flush_string<S: Sink>(&mut self, hash: u64, sink: &mut S, aside: &mut S) {
         let is_it =
             |large: &mut LargeValue| self.scan.has_stopped_at(hash) && large.value.as_string().is_ok();
@@ -159,8 +160,8 @@ impl LargeValue {
     }
 }
 
-/// Appends the fields of a value until `buffer` has `bytes_max`. Takes and returns the position: a field, and an offset in it that includes
-/// its length prefix.
+/// Appends the fields of a value until `buffer` has `bytes_max`. Takes and returns the position: a field, and
+/// an offset in it that includes its length prefix.
 fn put_fields(
     buffer: &mut Vec<u8>,
     collection: &dyn Collection,
@@ -187,7 +188,8 @@ fn put_fields(
     (index, offset)
 }
 
-/// Writes a record header: database, key, expiry time, version, type, layout, and length in bytes or elements.
+/// Writes a record header: database, key, expiry time, version, type, layout, and length in bytes or
+/// elements.
 fn put_head(out: &mut Vec<u8>, db: usize, record: &Record) {
     put_varint(out, db as u64);
     put_bytes(out, record.key.as_bytes());
@@ -234,8 +236,9 @@ pub(crate) fn take_whole(mut bytes: &[u8], rules: &EncodingRules) -> Option<Valu
 }
 
 impl Keyspace {
-    /// An equal value that shares no memory with this one. Two live keys that share memory take less than they do after a restart, and
-    /// deleting one frees less than is counted. Beyond a limit for each entry, the value stays shared, so that no entry exhausts the memory.
+    /// An equal value that shares no memory with this one. Two live keys that share memory take less than
+    /// they do after a restart, and deleting one frees less than is counted. Beyond a limit for each entry,
+    /// the value stays shared, so that no entry exhausts the memory.
     #[expect(clippy::disallowed_methods, reason = "both results have the same contents (R204)")]
     pub(crate) fn unshared(&mut self, value: Value) -> Value {
         let before = if self.copied.0 == self.index() { self.copied.1 } else { 0 };

@@ -11,8 +11,8 @@ use crate::state::snapshots::contents::{Contents, Sink};
 use crate::state::snapshots::snapshot;
 use crate::state::storage::database::Database;
 
-/// The command after whose entry all replicas compare their contents (R205). It removes a setting that never exists, so it has no effect
-/// and the same reply in every release.
+/// The command after whose entry all replicas compare their contents (R205). It removes a setting that never
+/// exists, so it has no effect and the same reply in every release.
 pub const COMPARE_CONTENTS: [&[u8]; 2] = [b"\0directory.remove", b"compare-contents"];
 
 /// A content digest in progress.
@@ -60,8 +60,8 @@ impl Sink for Sum {
 
 impl ContentDigest {
     fn new(keyspace: &Keyspace) -> Self {
-        // Everything but the records is small, and is hashed at once. The running digest is left out, so that the two digests show
-        // independently what has diverged.
+        // Everything but the records is small, and is hashed at once. The running digest is left out, so that
+        // the two digests show independently what has diverged.
         let mut rest = Xxh3::new();
         let meta = Meta { digest: 0, ..keyspace.meta.clone() };
         snapshot::put_rest(keyspace, &meta, &mut |frame| rest.update(frame));
@@ -93,7 +93,8 @@ impl ContentDigest {
         }
     }
 
-    /// Called before a value changes in place. Hashing a long string now is faster than the copy that the change would make.
+    /// Called before a value changes in place. Hashing a long string now is faster than the copy that the
+    /// change would make.
     pub(in crate::state) fn before_change(&mut self, hash: u64, value: &Value) {
         const STRING_BYTES_MIN: usize = 64 << 10;
         if value.as_string().is_ok_and(|string| string.len() >= STRING_BYTES_MIN) {
@@ -120,14 +121,15 @@ impl ContentDigest {
 }
 
 impl Keyspace {
-    /// Starts a digest of the current state, covering everything that a later entry can observe. Aborts a digest in progress.
+    /// Starts a digest of the current state, covering everything that a later entry can observe. Aborts a
+    /// digest in progress.
     pub fn content_digest_begin(&mut self) {
         self.content_digest_abort();
         self.observers.digest = Some(Box::new(ContentDigest::new(self)));
     }
 
-    /// Hashes about `budget_bytes` more. Returns the digest when it is complete, and `None` before that or if none was started. All
-    /// replicas get the same digest at the same index.
+    /// Hashes about `budget_bytes` more. Returns the digest when it is complete, and `None` before that or if
+    /// none was started. All replicas get the same digest at the same index.
     pub fn content_digest_slice(&mut self, budget_bytes: usize) -> Option<u128> {
         let digest = self.observers.digest.as_mut()?;
         let done = digest.slice(&self.databases, budget_bytes);
@@ -141,7 +143,8 @@ impl Keyspace {
         done.then_some(total)
     }
 
-    /// The bytes of old data that the digest in progress retains, or `None` if it has caught up with the writes.
+    /// The bytes of old data that the digest in progress retains, or `None` if it has caught up with the
+    /// writes.
     #[must_use]
     pub fn content_digest_backlog(&self) -> Option<usize> {
         /// What writes may leave to the one large value that is being hashed.
@@ -175,7 +178,8 @@ impl Keyspace {
         }
     }
 
-    /// Computes the same digest in one call. The cost is linear in the contents, so this is for tests and small states.
+    /// Computes the same digest in one call. The cost is linear in the contents, so this is for tests and
+    /// small states.
     #[must_use]
     pub fn content_digest(&self) -> u128 {
         let mut digest = ContentDigest::new(self);

@@ -1,5 +1,5 @@
-//! The metadata-only state of a witness or a non-hosting node. It tracks its log position but executes no commands. It gets settings and
-//! users from a replica with data.
+//! The metadata-only state of a witness or a non-hosting node. It tracks its log position but executes no
+//! commands. It gets settings and users from a replica with data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Snapshots: the complete state at one index, written in slices between applies (R9).
 //!
-//! A snapshot is a sequence of frames: kind (1 byte), body length (4 bytes, little-endian), body. Integers in a body are LEB128, and byte
-//! strings have a length prefix.
+//! A snapshot is a sequence of frames: kind (1 byte), body length (4 bytes, little-endian), body. Integers in
+//! a body are LEB128, and byte strings have a length prefix.
 //!
 //! | kind | body |
 //! |---|---|
@@ -25,8 +25,8 @@
 //! | [`frame::LARGE`], [`frame::CHUNK`], [`frame::LARGE_END`] | a record header; a chunk of its value; the end of the value |
 //! | [`frame::END`] | number of records, XXH3 of all preceding frames |
 //!
-//! Records are in no particular order. Storage and transport add their own checksums. The final checksum detects data that was lost or
-//! changed between those layers.
+//! Records are in no particular order. Storage and transport add their own checksums. The final checksum
+//! detects data that was lost or changed between those layers.
 
 pub(crate) mod txn_locks;
 
@@ -99,8 +99,8 @@ pub(crate) mod frame {
     pub(crate) const FORK_RETRIES: u8 = 19;
     /// The definitions of the search indexes. Only from cluster version 8 on.
     pub(crate) const SEARCH_INDEXES: u8 = 20;
-    /// The keyspace versions of forks and of changesets, as postcard. From cluster version 9 on. The content digest omits them, because
-    /// nodes know different parts of the time before that version.
+    /// The keyspace versions of forks and of changesets, as postcard. From cluster version 9 on. The content
+    /// digest omits them, because nodes know different parts of the time before that version.
     pub(crate) const FORK_VERSIONS: u8 = 21;
     /// The highest kind.
     pub(crate) const LAST: u8 = FORK_VERSIONS;
@@ -216,7 +216,8 @@ impl Keyspace {
         self.observers.snapshot = Some(Box::new(Snapshot::new(self)));
     }
 
-    /// Appends about `budget_bytes` more of the snapshot to `out`. Returns true when it is complete, or if none was started.
+    /// Appends about `budget_bytes` more of the snapshot to `out`. Returns true when it is complete, or if
+    /// none was started.
     pub fn snapshot_slice(&mut self, out: &mut Vec<u8>, budget_bytes: usize) -> bool {
         let Some(snapshot) = &mut self.observers.snapshot else { return true };
         let done = snapshot.slice(&self.databases, out, budget_bytes);
@@ -341,7 +342,8 @@ fn fork_versions_frame(keyspace: &Keyspace) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Appends frame `number` of a database's WATCH versions, unless it is all zeros. Returns false past the last frame.
+/// Appends frame `number` of a database's WATCH versions, unless it is all zeros. Returns false past the last
+/// frame.
 pub(crate) fn put_watch_versions(
     db: usize,
     watch_versions: &WatchVersions,

@@ -1,7 +1,8 @@
 //! A scan of all records as they were at its start, in slices, while commands keep changing them (R9).
 //!
-//! The scan visits each table in hash order. A record that changes before the scan reaches it is saved first; the clone shares its bytes. A
-//! record that has changed since the start is recognised by its version and skipped. Table splits do no harm, because the cursor is a hash.
+//! The scan visits each table in hash order. A record that changes before the scan reaches it is saved first;
+//! the clone shares its bytes. A record that has changed since the start is recognised by its version and
+//! skipped. Table splits do no harm, because the cursor is a hash.
 #![allow(clippy::disallowed_methods, reason = "memory accounting is node-local")]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,11 +30,13 @@ pub(crate) struct SnapshotScan {
     saved: VecDeque<SavedRecord>,
     /// The bytes of old records that the scan retains.
     retained_bytes: usize,
-    /// By hash, the large values that the scan or its caller holds: what writes have left to each, and its approximate size.
+    /// By hash, the large values that the scan or its caller holds: what writes have left to each, and its
+    /// approximate size.
     shared: BTreeMap<u64, (usize, usize)>,
     /// For each of those values that was renamed: the hash of its new key, and that of its old one.
     renamed: BTreeMap<u64, u64>,
-    /// The hash of the record at which the caller has stopped the scan. It may hold that value until it continues.
+    /// The hash of the record at which the caller has stopped the scan. It may hold that value until it
+    /// continues.
     stopped_at: Option<u64>,
     /// Flushed tables that the scan has finished.
     finished: Vec<Arc<Table>>,
@@ -94,7 +97,8 @@ impl SnapshotScan {
         }
     }
 
-    /// Takes back the last saved record with its section, if it is a string with this hash. The caller visits it at once.
+    /// Takes back the last saved record with its section, if it is a string with this hash. The caller visits
+    /// it at once.
     pub(in crate::state) fn take_saved_string(&mut self, hash: u64) -> Option<(usize, Record)> {
         let saved =
             self.saved.pop_back_if(|saved| saved.hash == hash && saved.record.value.as_string().is_ok())?;
@@ -130,7 +134,8 @@ impl SnapshotScan {
         self.sections.iter().any(is_it) || self.finished.iter().any(|own| Arc::ptr_eq(own, table))
     }
 
-    /// Counts bytes that a write has left to the holders of a key. With `has_others`, they may belong to a later version than the scan's.
+    /// Counts bytes that a write has left to the holders of a key. With `has_others`, they may belong to a
+    /// later version than the scan's.
     pub(in crate::state) fn charge(&mut self, hash: u64, bytes: usize, has_others: bool) {
         if let Some((charged, size)) = self.held_as(hash).and_then(|hash| self.shared.get_mut(&hash)) {
             let bytes = if has_others { bytes.min(size.saturating_sub(*charged)) } else { bytes };
@@ -148,7 +153,8 @@ impl SnapshotScan {
         self.saved.len()
     }
 
-    /// Drops the records saved since a mark, because rollback has restored them in the table. The scan must not have advanced meanwhile.
+    /// Drops the records saved since a mark, because rollback has restored them in the table. The scan must
+    /// not have advanced meanwhile.
     pub(crate) fn rollback_to(&mut self, mark: usize) {
         while self.saved.len() > mark
             && let Some(saved) = self.saved.pop_back()
@@ -194,8 +200,8 @@ impl SnapshotScan {
         self.section_of.resize(databases, None);
     }
 
-    /// Calls `visit` with the section and the record, until about `steps_max` records were examined or it returns false. Returns true at
-    /// the end.
+    /// Calls `visit` with the section and the record, until about `steps_max` records were examined or it
+    /// returns false. Returns true at the end.
     pub(crate) fn advance(
         &mut self,
         databases: &[Database],

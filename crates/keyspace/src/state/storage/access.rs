@@ -1,11 +1,13 @@
 //! LRU and LFU tracking of keys, for eviction, OBJECT IDLETIME and OBJECT FREQ.
 //!
-//! The data is local to a node (R12). It is not in snapshots or digests, and no decision or reply of apply depends on it. A logged command
-//! counts as an access on every node; a read counts only on the node that executes it.
+//! The data is local to a node (R12). It is not in snapshots or digests, and no decision or reply of apply
+//! depends on it. A logged command counts as an access on every node; a read counts only on the node that
+//! executes it.
 //!
-//! Each record has 24 access bits. Under an LFU policy they hold the minute of the node's clock and a logarithmic counter, which decreases
-//! by 1 every `lfu-decay-time` minutes (Morris, "Counting large numbers of events in small registers", CACM 1978). Otherwise they hold the
-//! second of the last access. 0 means no access since this node started tracking.
+//! Each record has 24 access bits. Under an LFU policy they hold the minute of the node's clock and a
+//! logarithmic counter, which decreases by 1 every `lfu-decay-time` minutes (Morris, "Counting large numbers
+//! of events in small registers", CACM 1978). Otherwise they hold the second of the last access. 0 means no
+//! access since this node started tracking.
 #![allow(clippy::disallowed_methods, reason = "access data is node-local")]
 
 use std::cell::Cell;
@@ -127,7 +129,8 @@ fn non_zero(access_bits: u32) -> u32 {
 }
 
 impl Keyspace {
-    /// Sets the node's clock for access tracking, in seconds. The first call starts tracking and seeds the LFU counters with `seed`.
+    /// Sets the node's clock for access tracking, in seconds. The first call starts tracking and seeds the
+    /// LFU counters with `seed`.
     pub fn set_access_clock(&mut self, now_s: u64, seed: u64) {
         let access = &mut self.access;
         // A clock that went back would make keys look idle for half a year.

@@ -1,4 +1,5 @@
-//! The primitives that change keys. Each one notifies the snapshot scans, WATCH, blocked clients, the event buffer and the digest.
+//! The primitives that change keys. Each one notifies the snapshot scans, WATCH, blocked clients, the event
+//! buffer and the digest.
 
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ use crate::state::versions::retention::writes::ChangeKind;
 pub const RECLAIM_MAX: usize = 1000;
 /// Each entry reclaims up to this many expired keys before its commands run.
 const RECLAIM_BY_ENTRY: usize = 100;
-/// An entry reclaims one more key for each this many of its bytes, so keys are reclaimed at least as fast as they can be created.
+/// An entry reclaims one more key for each this many of its bytes, so keys are reclaimed at least as fast as
+/// they can be created.
 const BYTES_PER_RECLAIM: usize = 16;
 
 /// The kind of a change, as input to the running digest.
@@ -121,7 +123,8 @@ impl Keyspace {
         if !self.blocked.is_empty() {
             let serves = match record.value {
                 Value::Stream(_) | Value::Queue(_) => true,
-                // Unless data is left in them for `\0fetch`, only a newly created list or sorted set can serve a blocked client.
+                // Unless data is left in them for `\0fetch`, only a newly created list or sorted set can
+                // serve a blocked client.
                 Value::List(_) | Value::SortedSet(_) => behaviour(self.meta.level).blocked_clients_fetch,
                 _ => false,
             };
@@ -132,8 +135,8 @@ impl Keyspace {
         Some(&mut record.value)
     }
 
-    /// The stream at a key, for a change of its consumer groups. As in Redis, that does not break a WATCH (R16). With `wakes`, the blocked
-    /// group readers of the key are retried.
+    /// The stream at a key, for a change of its consumer groups. As in Redis, that does not break a WATCH
+    /// (R16). With `wakes`, the blocked group readers of the key are retried.
     pub(crate) fn modify_groups(
         &mut self,
         db: usize,
@@ -401,7 +404,8 @@ impl Keyspace {
         self.save_for_swap(a, b);
         self.events.any_changed();
         self.databases.swap(a, b);
-        // Keys of both databases may have last changed in the same entry, so a version cannot tell them apart.
+        // Keys of both databases may have last changed in the same entry, so a version cannot tell them
+        // apart.
         self.hll_cache = HllCache::default();
         let (low, high) = self.databases.split_at_mut(a.max(b));
         low[a.min(b)].swapped(&mut high[0], version);
@@ -419,8 +423,8 @@ impl Keyspace {
         self.signal_all(b, false);
     }
 
-    /// Reclaims expired keys at the start of an entry. The work is proportional to the size of the entry, because other entries wait behind
-    /// it. An idle leader proposes entries that reclaim more.
+    /// Reclaims expired keys at the start of an entry. The work is proportional to the size of the entry,
+    /// because other entries wait behind it. An idle leader proposes entries that reclaim more.
     pub(crate) fn reclaim_some(&mut self, entry_bytes: usize) {
         if !self.settings.reclaims_lazily {
             self.reclaim(match self.level().reclaims_in_proportion {
@@ -460,7 +464,8 @@ impl Keyspace {
                 keyspace.observers.save_old(db, hash, &record, ChangeKind::Removal);
                 record
             });
-            // Date the removal to the key's last change: a WATCH that started after the expiry already saw the key as missing.
+            // Date the removal to the key's last change: a WATCH that started after the expiry already saw
+            // the key as missing.
             let version = self.databases[db].version_of(&record);
             self.databases[db].watch_versions.record(hash, version);
             self.note_deletion(db, hash, version);
@@ -491,7 +496,8 @@ impl Keyspace {
         }
     }
 
-    /// Wakes the clients that are blocked on a consumer group of a deleted stream, or in LOCK on a deleted key.
+    /// Wakes the clients that are blocked on a consumer group of a deleted stream, or in LOCK on a deleted
+    /// key.
     fn signal_if_gone(&mut self, db: usize, key: &[u8], value: &Value) {
         if matches!(value, Value::Queue(_)) {
             self.timers.changed(db, key);

@@ -1,4 +1,5 @@
-//! Keyspace statistics of one node. They are not replicated state: no entry and no reply of apply depends on them (R11).
+//! Keyspace statistics of one node. They are not replicated state: no entry and no reply of apply depends on
+//! them (R11).
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

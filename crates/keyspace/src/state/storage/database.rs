@@ -1,4 +1,5 @@
-//! One numbered database: its hash table, its expiry index, and the versions that WATCH needs for missing keys.
+//! One numbered database: its hash table, its expiry index, and the versions that WATCH needs for missing
+//! keys.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -60,12 +61,14 @@ impl Database {
         self.first_expiry_ms
     }
 
-    /// The earliest time after `time_ms` at which a key may disappear, by its own TTL or by that of its last member.
+    /// The earliest time after `time_ms` at which a key may disappear, by its own TTL or by that of its last
+    /// member.
     pub(crate) fn first_expiry_after(&self, time_ms: u64) -> Option<u64> {
         self.first_of_keys_after(time_ms).into_iter().chain(self.member_expiries.first_after(time_ms)).min()
     }
 
-    /// Reschedules the member expiry check for the keys with this hash, except those that have expired by `time_ms`.
+    /// Reschedules the member expiry check for the keys with this hash, except those that have expired by
+    /// `time_ms`.
     #[cold]
     pub(crate) fn reschedule_member_expiry(&mut self, hash: u64, time_ms: u64) {
         let mut member_expiries = std::mem::take(&mut self.member_expiries);
@@ -93,7 +96,8 @@ impl Database {
         self.expiry_sum_ms.checked_div(self.expiry_index.len() as u128).unwrap_or(0) as u64
     }
 
-    /// The number of keys that have expired by `time_ms` and are not reclaimed yet. The cost is linear in the result.
+    /// The number of keys that have expired by `time_ms` and are not reclaimed yet. The cost is linear in the
+    /// result.
     pub(crate) fn expired_count(&self, time_ms: u64) -> usize {
         if self.first_expiry_ms > time_ms {
             return 0;
@@ -156,7 +160,8 @@ impl Database {
         }
     }
 
-    /// Removes a locked key from the expiry index, so that it is not reclaimed. The record keeps its expiry time.
+    /// Removes a locked key from the expiry index, so that it is not reclaimed. The record keeps its expiry
+    /// time.
     pub(crate) fn suspend_expiry(&mut self, hash: u64, key: &[u8]) {
         if let Some(record) = self.table.get(hash, key) {
             self.changed_keys.expiry_changed(hash, record, record.expire_at_ms());
@@ -180,7 +185,8 @@ impl Database {
         record.watched_version().max(self.swapped_version)
     }
 
-    /// Called before all keys leave at once. Any of them may have arrived by SWAPDB, which records no version for single keys.
+    /// Called before all keys leave at once. Any of them may have arrived by SWAPDB, which records no version
+    /// for single keys.
     fn invalidate_swapped(&mut self) {
         if self.swapped_version > 0 {
             self.watch_versions.record_all(self.swapped_version);
@@ -234,18 +240,19 @@ impl Database {
     }
 }
 
-/// The versions at which keys were created or deleted, for WATCH on a missing key (R16). A key that was created and then flushed with its
-/// database leaves no other evidence.
+/// The versions at which keys were created or deleted, for WATCH on a missing key (R16). A key that was
+/// created and then flushed with its database leaves no other evidence.
 ///
-/// There is a fixed number of buckets, chosen by hash. Each holds the highest version at which one of its keys was created or deleted. Keys
-/// that share a bucket can abort a transaction needlessly, with a probability of 1 in 65,536 for each key created or deleted since the
-/// WATCH. A real conflict is never missed.
+/// There is a fixed number of buckets, chosen by hash. Each holds the highest version at which one of its
+/// keys was created or deleted. Keys that share a bucket can abort a transaction needlessly, with a
+/// probability of 1 in 65,536 for each key created or deleted since the WATCH. A real conflict is never
+/// missed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WatchVersions {
     /// Empty, or [`WATCH_BUCKETS`] versions.
     own: Vec<u64>,
-    /// Replaces `own` while clones share the versions. With a single `Arc`, each new key would pay a cache miss to check the reference
-    /// count.
+    /// Replaces `own` while clones share the versions. With a single `Arc`, each new key would pay a cache
+    /// miss to check the reference count.
     shared: Option<Arc<Vec<u64>>>,
 }
 

@@ -1,7 +1,8 @@
 //! Eviction: choosing and removing keys when memory is short.
 //!
-//! The leader checks memory and chooses the keys outside of apply, from its own LRU or LFU data (`state::access`). It proposes an entry
-//! that names the keys, and every replica removes them when it applies that entry.
+//! The leader checks memory and chooses the keys outside of apply, from its own LRU or LFU data
+//! (`state::access`). It proposes an entry that names the keys, and every replica removes them when it
+//! applies that entry.
 #![allow(clippy::disallowed_methods, reason = "only the leader chooses victims, and the log names them")]
 
 use std::collections::BTreeSet;
@@ -69,7 +70,8 @@ impl EvictionPolicy {
         Self::Evict { order, volatile: which == "volatile" }
     }
 
-    /// Whether this is an LFU policy, under which a key stores its access frequency instead of its access time.
+    /// Whether this is an LFU policy, under which a key stores its access frequency instead of its access
+    /// time.
     #[must_use]
     pub fn is_lfu(self) -> bool {
         matches!(self, Self::Evict { order: EvictionOrder::Lfu, .. })
@@ -93,8 +95,8 @@ pub struct Victim {
     pub bytes: usize,
 }
 
-/// Chooses the keys to evict. As in Redis, a pool keeps the best candidates of earlier samples, so that small samples approximate a full
-/// scan.
+/// Chooses the keys to evict. As in Redis, a pool keeps the best candidates of earlier samples, so that small
+/// samples approximate a full scan.
 #[derive(Debug)]
 pub struct VictimSelector {
     random: Random,
@@ -262,7 +264,8 @@ fn victim(keyspace: &Keyspace, db: usize, record: &Record) -> Victim {
     Victim { db, key, bytes: record.memory_bytes() + keyspace.databases[db].changed_keys.index_bytes(record) }
 }
 
-/// Samples up to `most` keys from a random position. Keys that are adjacent in hash order are unrelated, so this is a random sample.
+/// Samples up to `most` keys from a random position. Keys that are adjacent in hash order are unrelated, so
+/// this is a random sample.
 fn sample<'a>(
     keyspace: &'a Keyspace,
     db: usize,
@@ -301,8 +304,8 @@ fn sample<'a>(
         .collect()
 }
 
-/// Whether a key may be evicted. Evicting a lock would allow two holders, and evicting a queue or a stream with groups would lose work
-/// (R68).
+/// Whether a key may be evicted. Evicting a lock would allow two holders, and evicting a queue or a stream
+/// with groups would lose work (R68).
 fn is_evictable(record: &&Record) -> bool {
     match &record.value {
         value if !value.info().is_evictable => is_injected(Bug::LocksAreEvicted),
@@ -341,7 +344,8 @@ impl Keyspace {
         self.settings.replicas_to_write
     }
 
-    /// Evicts a key. Every replica does this at the same log position. Returns false if the key does not exist or must stay.
+    /// Evicts a key. Every replica does this at the same log position. Returns false if the key does not
+    /// exist or must stay.
     pub(crate) fn evict(&mut self, db: usize, key: &[u8]) -> bool {
         if is_injected(Bug::EvictionDecidedLocally)
             && self.record(db, key).is_some_and(|record| self.access.idle_s(record.stamp.access_bits()) == 0)
@@ -351,7 +355,8 @@ impl Keyspace {
         if self.txn_locks.is_locked(key) || !self.writes_key(key) {
             return false;
         }
-        // The key may have become a lock since it was chosen. Cluster versions without locks also evict streams with groups.
+        // The key may have become a lock since it was chosen. Cluster versions without locks also evict
+        // streams with groups.
         let is_evictable =
             self.record(db, key).is_some_and(|record| !self.level().supports_once || is_evictable(&record));
         let is_gone = is_evictable && self.remove(db, self.hash(key), key);
@@ -386,7 +391,8 @@ impl Keyspace {
         }
     }
 
-    /// Takes over the score of a key from another region, if that region uses the key more. Returns whether it does.
+    /// Takes over the score of a key from another region, if that region uses the key more. Returns whether
+    /// it does.
     pub fn adopt_score(&self, db: usize, key: &[u8], score: u64) -> bool {
         let record = self.record(db, key).filter(|record| score < self.eviction_score(record));
         let bits = match self.settings.policy.is_lfu() {

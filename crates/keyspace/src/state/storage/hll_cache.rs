@@ -1,5 +1,5 @@
-//! A cache of `PFCOUNT` results. It is not replicated state: an estimate depends only on the bytes of the value, and is recomputed on a
-//! miss (R11).
+//! A cache of `PFCOUNT` results. It is not replicated state: an estimate depends only on the bytes of the
+//! value, and is recomputed on a miss (R11).
 
 use std::sync::Mutex;
 

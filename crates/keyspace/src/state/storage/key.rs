@@ -66,8 +66,9 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The hash of a key in the entry that is being applied, which prefetching has computed. The key is identified by its address, so the value
-/// must not outlive the entry. It only saves work: the result of a command is the same without it.
+/// The hash of a key in the entry that is being applied, which prefetching has computed. The key is
+/// identified by its address, so the value must not outlive the entry. It only saves work: the result of a
+/// command is the same without it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct KnownHash {
     address: usize,

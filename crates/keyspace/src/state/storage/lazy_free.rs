@@ -1,7 +1,9 @@
-//! Lazy freeing. Large values and flushed databases are freed in slices, because freeing them at once would stall clients.
+//! Lazy freeing. Large values and flushed databases are freed in slices, because freeing them at once would
+//! stall clients.
 //!
-//! While more than [`LAZY_FREE_BYTES_MAX`] wait, each write frees twice what it has allocated, also in the middle of an entry. So the
-//! deletion of a huge value causes no pause, and the memory of the process does not grow until that value is gone (R201).
+//! While more than [`LAZY_FREE_BYTES_MAX`] wait, each write frees twice what it has allocated, also in the
+//! middle of an entry. So the deletion of a huge value causes no pause, and the memory of the process does
+//! not grow until that value is gone (R201).
 
 #![expect(clippy::disallowed_methods, reason = "the counts are local to the node (R204)")]
 
@@ -23,7 +25,8 @@ use crate::state::versions::retention::measure::{TableSize, at_least_estimate, r
 pub const LAZY_FREE_BYTES_MAX: usize = 16 << 20;
 /// A value that takes up to this much work is freed at once.
 const WORK_AT_ONCE: usize = 256;
-/// The work of counting a deleted value or database: about a millisecond. A larger one counts as beyond the limit.
+/// The work of counting a deleted value or database: about a millisecond. A larger one counts as beyond the
+/// limit.
 const COUNT_WORK_MAX: usize = 1 << 17;
 /// A smaller table or index is freed at once.
 const TABLE_BYTES_MIN: usize = 16 << 10;
@@ -245,7 +248,8 @@ impl Keyspace {
         self.has_garbage()
     }
 
-    /// Defragments about `work` elements, and returns whether the pass continues. Nothing that a command can observe changes.
+    /// Defragments about `work` elements, and returns whether the pass continues. Nothing that a command can
+    /// observe changes.
     pub fn relocate_slice(&mut self, mover: &mut Mover, work: usize) -> bool {
         mover.slice(work, |mover| {
             mover.each(&mut self.databases, |database, mover| database.table.relocate(mover))
@@ -264,7 +268,8 @@ impl Keyspace {
             || self.observers.excess_bytes() > 0
     }
 
-    /// Whether deleted data waits of which [`Keyspace::retained`] may lack a part. Writes do not increase the uncounted memory meanwhile.
+    /// Whether deleted data waits of which [`Keyspace::retained`] may lack a part. Writes do not increase the
+    /// uncounted memory meanwhile.
     #[must_use]
     pub fn has_uncounted_garbage(&self) -> bool {
         self.observers.garbage.has_uncounted || self.observers.flushed.is_counting()

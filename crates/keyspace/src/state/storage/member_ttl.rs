@@ -1,7 +1,8 @@
 //! TTLs of hash fields and of set and sorted set members. They expire by the log time.
 //!
-//! Expired keys are hidden first and freed later. Expired members are removed at once, before the next command runs, so commands need no
-//! special cases, and counts, ranks and random picks are exact. Only keys that a cross-shard transaction has locked are exempt (R29).
+//! Expired keys are hidden first and freed later. Expired members are removed at once, before the next
+//! command runs, so commands need no special cases, and counts, ranks and random picks are exact. Only keys
+//! that a cross-shard transaction has locked are exempt (R29).
 
 use std::collections::BTreeSet;
 
@@ -17,8 +18,9 @@ use crate::state::observers::events::NotifyFlags;
 use crate::state::regions::history::KeyId;
 use crate::state::transactions::txn_locks::TxnId;
 
-/// When to check each key of a database for expired members, by key hash. A check is never later than the earliest member expiry, but can
-/// be earlier if that member was removed. An early check has no effect, so this is not replicated state.
+/// When to check each key of a database for expired members, by key hash. A check is never later than the
+/// earliest member expiry, but can be earlier if that member was removed. An early check has no effect, so
+/// this is not replicated state.
 #[derive(Debug, Default)]
 pub(crate) struct MemberExpiries {
     /// (time, hash)
@@ -59,7 +61,8 @@ impl MemberExpiries {
         self.by_time.range((time_ms.saturating_add(1), 0)..).next().map(|(at_ms, _)| *at_ms)
     }
 
-    /// The hashes that are due, in hash order. The order of their times depends on the history of the replica.
+    /// The hashes that are due, in hash order. The order of their times depends on the history of the
+    /// replica.
     fn due(&self, time_ms: u64) -> BTreeSet<u64> {
         self.until(time_ms).collect()
     }
@@ -85,8 +88,8 @@ impl Keyspace {
         self.databases.iter().any(|database| !database.member_expiries.is_empty())
     }
 
-    /// The number of keys of a database that have a member with a TTL, for INFO. Above 1,024 such keys it is estimated from a sample,
-    /// and replicas may differ.
+    /// The number of keys of a database that have a member with a TTL, for INFO. Above 1,024 such keys it is
+    /// estimated from a sample, and replicas may differ.
     #[must_use]
     pub fn keys_with_expiring_members(&self, db: usize) -> usize {
         const SAMPLE_MAX: usize = 1024;
@@ -108,7 +111,8 @@ impl Keyspace {
             && self.live(db, self.hash(key), key).is_some_and(|record| has_due(record, now_ms))
     }
 
-    /// Whether a key still has expired members because the target key of its capture is locked. No command may see them.
+    /// Whether a key still has expired members because the target key of its capture is locked. No command
+    /// may see them.
     pub(crate) fn has_expired_members(&self, key: &[u8]) -> bool {
         self.capture_count() > 0
             && (0..self.databases()).any(|db| self.has_members_expiring_by(db, key, self.time_ms()))
@@ -128,7 +132,8 @@ impl Keyspace {
         }
     }
 
-    /// Expires the members of a transaction's locked keys as of its commit time, so that they match what it saw in the workspace.
+    /// Expires the members of a transaction's locked keys as of its commit time, so that they match what it
+    /// saw in the workspace.
     pub(crate) fn expire_locked_members(&mut self, tid: TxnId, time_ms: u64) {
         let own_ms = std::mem::replace(&mut self.meta.time_ms, time_ms);
         self.expire_members_of(|keyspace, key| {

@@ -1,5 +1,5 @@
-//! Memory estimates for rebalancing. Sampling alone misses a few large values among many small ones, so a node with several shards
-//! periodically scans all keys, in slices. Not replicated state.
+//! Memory estimates for rebalancing. Sampling alone misses a few large values among many small ones, so a
+//! node with several shards periodically scans all keys, in slices. Not replicated state.
 #![expect(clippy::disallowed_methods, reason = "these sizes serve only monitoring and the balancer")]
 
 use std::collections::BTreeSet;
@@ -78,7 +78,8 @@ impl Keyspace {
         (records, last.checked_add(1))
     }
 
-    /// Measures about `keys` more keys, unless nothing has changed since the last measurement. Returns whether more remain.
+    /// Measures about `keys` more keys, unless nothing has changed since the last measurement. Returns
+    /// whether more remain.
     #[must_use]
     pub fn count_bytes_slice(&self, keys: usize) -> bool {
         let (mut counts, version) = (self.measurements(), self.version());
@@ -119,7 +120,8 @@ impl Keyspace {
         self.used_databases().map(of_database).sum()
     }
 
-    /// Adds the bytes of keys and values to `weights`: heavy keys exactly, and the others from about `samples` samples.
+    /// Adds the bytes of keys and values to `weights`: heavy keys exactly, and the others from about
+    /// `samples` samples.
     pub fn weigh(&self, slot_map: &SlotMap, samples: usize, weights: &mut Weights) {
         let heavy: BTreeSet<u64> =
             self.measurements().last.iter().flat_map(|last| &last.heavy).map(|(_, hash)| *hash).collect();

@@ -1,9 +1,10 @@
 //! The hash table of one database.
 //!
-//! It uses extendible hashing (Fagin, Nievergelt, Pippenger, Strong, TODS 1979). A directory indexed by the top bits of the hash points to
-//! segments of at most [`SEGMENT_LEN_MAX`] records. A full segment splits in two, so growth never moves more than one segment's records at
-//! once. Each segment keeps its hashes sorted, so the table iterates in (hash, key) order regardless of its size and history. That makes
-//! scan cursors, random picks and snapshots functions of the contents alone (R11).
+//! It uses extendible hashing (Fagin, Nievergelt, Pippenger, Strong, TODS 1979). A directory indexed by the
+//! top bits of the hash points to segments of at most [`SEGMENT_LEN_MAX`] records. A full segment splits in
+//! two, so growth never moves more than one segment's records at once. Each segment keeps its hashes sorted,
+//! so the table iterates in (hash, key) order regardless of its size and history. That makes scan cursors,
+//! random picks and snapshots functions of the contents alone (R11).
 
 mod records;
 mod stamp;
@@ -123,8 +124,8 @@ pub(crate) struct Table {
 #[repr(align(64))]
 struct Segment {
     depth: u8,
-    /// Hashes with the record's index in the low bits, sorted by hash and then by key. A lookup costs two cache misses: one here and one in
-    /// `records`.
+    /// Hashes with the record's index in the low bits, sorted by hash and then by key. A lookup costs two
+    /// cache misses: one here and one in `records`.
     entries: Vec<u64>,
     /// Unordered.
     records: Records,
@@ -251,7 +252,8 @@ impl Table {
         })
     }
 
-    /// For an injected bug: picks a record by its memory location, which depends on the history of the table (R11).
+    /// For an injected bug: picks a record by its memory location, which depends on the history of the table
+    /// (R11).
     pub(crate) fn any_by_layout(&self, number: u64) -> Option<&Record> {
         let records = &self.segment(self.segment_id(number)).records;
         let slot = number.checked_rem(records.len() as u64)?;
@@ -365,7 +367,8 @@ impl Table {
         self.halve();
     }
 
-    /// Halves the directory while a quarter of it would suffice, so that a single split does not double it again.
+    /// Halves the directory while a quarter of it would suffice, so that a single split does not double it
+    /// again.
     fn halve(&mut self) {
         while self.depth >= 2 && self.depth_counts[usize::from(self.depth) - 1..].iter().all(|&n| n == 0) {
             self.directory = self.directory.iter().step_by(2).copied().collect();
@@ -381,11 +384,12 @@ impl Table {
     }
 }
 
-/// The number of commands prefetched together: enough to keep the memory bus busy, and few enough to stay in the L1 cache.
+/// The number of commands prefetched together: enough to keep the memory bus busy, and few enough to stay in
+/// the L1 cache.
 pub(crate) const GROUP: usize = 16;
 
-/// Prefetches the records and values of these hashes, one pointer level at a time for all of them; see [`crate::entry::prefetch`].
-/// `missing` is called with the position of each hash that has no record.
+/// Prefetches the records and values of these hashes, one pointer level at a time for all of them; see
+/// [`crate::entry::prefetch`]. `missing` is called with the position of each hash that has no record.
 pub(crate) fn touch(places: &[(&Table, u64)], mut missing: impl FnMut(usize)) {
     for (group, first) in places.chunks(GROUP).zip((0..).step_by(GROUP)) {
         let mut found = [(group[0].0.segment(0), None); GROUP];
@@ -432,13 +436,14 @@ impl Segment {
 
     /// The position of the first hash that is not less than `hash`, which must belong to this segment.
     ///
-    /// Hashes are uniform, so the first guess is off by about the square root of the length (interpolation search; Perl, Itai, Avni, CACM
-    /// 1978), which is one or two cache lines.
+    /// Hashes are uniform, so the first guess is off by about the square root of the length (interpolation
+    /// search; Perl, Itai, Avni, CACM 1978), which is one or two cache lines.
     fn lower_bound(&self, hash: u64) -> usize {
         let entries = &self.entries[..];
         let Some(entry) = entry_at_least(hash) else { return entries.len() };
         let mut i = self.guess(hash);
-        // A second interpolation leaves an error of a few entries. Counting those takes no branch that the CPU could mispredict.
+        // A second interpolation leaves an error of a few entries. Counting those takes no branch that the
+        // CPU could mispredict.
         if let Some(last) = entries.len().checked_sub(ENTRIES_IN_LINE) {
             let from = (2 * i).saturating_sub(self.guess(entries[i]) + ENTRIES_IN_LINE / 2).min(last);
             i = from + entries[from..from + ENTRIES_IN_LINE].iter().filter(|other| **other < entry).count();

@@ -1,4 +1,5 @@
-//! The effects that a lost-writes file gets only at its end; see [`crate::lost_writes`]. Not replicated state.
+//! The effects that a lost-writes file gets only at its end; see [`crate::lost_writes`]. Not replicated
+//! state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +48,8 @@ pub(crate) struct ChangedQueue {
 #[derive(Debug)]
 pub(crate) struct Condition {
     pub(crate) at: Option<DbKey>,
-    /// A script that gets the key and `args`. It returns true, false for a conflict, an error, or 0 to skip the write without an error.
+    /// A script that gets the key and `args`. It returns true, false for a conflict, an error, or 0 to skip
+    /// the write without an error.
     pub(crate) source: Vec<u8>,
     pub(crate) args: Vec<Vec<u8>>,
 }
@@ -101,7 +103,8 @@ pub(crate) struct DeferredEffects {
     pub(crate) in_inherited_job: bool,
     /// Whether the target accepts the UIDs of jobs.
     pub(crate) has_job_uids: bool,
-    /// The numbers and names of the named jobs that the file has added so far. They may have other numbers at the target.
+    /// The numbers and names of the named jobs that the file has added so far. They may have other numbers at
+    /// the target.
     pub(crate) written_jobs: BTreeSet<(u64, Box<[u8]>)>,
     pub(crate) in_script: bool,
     /// The running transaction returns data, or stores it in another key.
@@ -129,7 +132,8 @@ pub(crate) struct DeferredEffects {
     pub(crate) observations: Vec<Observation>,
     /// Each key as it was when a lost write first used it.
     pub(crate) bases: BTreeMap<DbKey, Base>,
-    /// The last expiry time of each key whose TTL was ever suspended. The write that ends a suspension may be withheld.
+    /// The last expiry time of each key whose TTL was ever suspended. The write that ends a suspension may be
+    /// withheld.
     pub(crate) suspended: BTreeMap<DbKey, u64>,
     /// The last ID of each changed stream at the fork.
     pub(crate) shared_ids: BTreeMap<DbKey, StreamId>,

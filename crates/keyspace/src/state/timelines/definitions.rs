@@ -1,7 +1,9 @@
-//! Users, settings, function libraries and search indexes as text, which a replay of lost writes compares and watches (R196).
+//! Users, settings, function libraries and search indexes as text, which a replay of lost writes compares and
+//! watches (R196).
 //!
-//! WATCH takes only keys. So a reserved key name carries the name of a definition and the hash of its text, and its WATCH is broken while
-//! the definition has another text. From cluster version 9 on, apply thus depends on these texts.
+//! WATCH takes only keys. So a reserved key name carries the name of a definition and the hash of its text,
+//! and its WATCH is broken while the definition has another text. From cluster version 9 on, apply thus
+//! depends on these texts.
 
 use std::collections::BTreeMap;
 
@@ -58,14 +60,16 @@ impl Keyspace {
         all
     }
 
-    /// The end of the keys that watch a definition as it is now. The hash is keyed, because texts may be secret.
+    /// The end of the keys that watch a definition as it is now. The hash is keyed, because texts may be
+    /// secret.
     pub(crate) fn watch_suffix_of(&self, name: &[u8]) -> String {
         let text = self.definitions().remove(&*String::from_utf8_lossy(name));
         let hash = text.map_or(0, |text| self.settings.rules.hash(text.as_bytes()));
         format!(":{}:{hash:x}:{}{WATCH_SUFFIX}", hex::encode(name), self.signature_of(name))
     }
 
-    /// Such a WATCH costs the size of all definitions during apply. So it needs a signature, which only administrators can ask for.
+    /// Such a WATCH costs the size of all definitions during apply. So it needs a signature, which only
+    /// administrators can ask for.
     fn signature_of(&self, name: &[u8]) -> String {
         format!("{:x}", self.settings.rules.hash(&[&self.meta.hash_key, name].concat()))
     }

@@ -1,10 +1,12 @@
-//! When a missing key was last written, so that a replay of lost writes does not undo its deletion (R196). Apply does not depend on it.
+//! When a missing key was last written, so that a replay of lost writes does not undo its deletion (R196).
+//! Apply does not depend on it.
 //!
-//! The WATCH versions give an upper bound, but each new key raises that of its bucket. So a node also records its deletions. It always does,
-//! because it learns of some forks only afterwards: a volume restore, or the partition of an active-active region.
+//! The WATCH versions give an upper bound, but each new key raises that of its bucket. So a node also records
+//! its deletions. It always does, because it learns of some forks only afterwards: a volume restore, or the
+//! partition of an active-active region.
 //!
-//! The record is a set-associative table. It doubles until it has reached its limit. From then on, a full set forgets its oldest key, and
-//! keeps that version as a bound for all keys that it lacks.
+//! The record is a set-associative table. It doubles until it has reached its limit. From then on, a full set
+//! forgets its oldest key, and keeps that version as a bound for all keys that it lacks.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +18,8 @@ use crate::state::keyspace::Keyspace;
 /// The keys in a set, which then has 256 bytes.
 const WAYS: usize = 15;
 
-/// The largest table, in bytes and as a divisor of `maxmemory`. It counts towards that, and each eviction adds to it.
+/// The largest table, in bytes and as a divisor of `maxmemory`. It counts towards that, and each eviction
+/// adds to it.
 const ORDINARY_LIMIT: (usize, usize) = (1 << 20, 1000);
 /// The same in a cluster that has forked, and in an active-active region.
 const FORK_LIMIT: (usize, usize) = (16 << 20, 25);
@@ -76,7 +79,8 @@ impl Set {
 pub(crate) struct Deletions {
     /// Empty, or a power of two.
     sets: Vec<Set>,
-    /// The keyspace version before each fork, by the first term of its timeline. A snapshot below cluster version 9 lacks them.
+    /// The keyspace version before each fork, by the first term of its timeline. A snapshot below cluster
+    /// version 9 lacks them.
     pub(crate) forks: BTreeMap<u64, u64>,
 }
 
@@ -201,7 +205,8 @@ impl Keyspace {
         saved.newest.into_iter().for_each(|deletion| self.deletions.add(deletion, bytes_max));
     }
 
-    /// Called before a restore merges another log into this one. The versions of two logs cannot be compared, so any key may have changed.
+    /// Called before a restore merges another log into this one. The versions of two logs cannot be compared,
+    /// so any key may have changed.
     pub(crate) fn lose_deletions_of(&mut self, other: &Self) {
         let version = self.version().max(other.version());
         for (ours, theirs) in self.databases.iter_mut().zip(&other.databases) {
@@ -213,7 +218,8 @@ impl Keyspace {
         self.deletions.forks.insert(self.term() + 1, 0);
     }
 
-    /// The version of a key's last recorded write, and an upper bound on its last one. It may have been flushed later, or have migrated.
+    /// The version of a key's last recorded write, and an upper bound on its last one. It may have been
+    /// flushed later, or have migrated.
     pub(crate) fn last_write_of(&self, db: usize, key: &[u8]) -> [u64; 2] {
         let database = &self.databases[db];
         let hash = self.hash(key);

@@ -1,4 +1,5 @@
-//! What a lost write has read and written, from which a replay decides whether to apply it (R196). Not replicated state.
+//! What a lost write has read and written, from which a replay decides whether to apply it (R196). Not
+//! replicated state.
 //!
 //! Lost-writes files store these types as postcard. A change of their fields needs a new annotation prefix.
 
@@ -44,7 +45,8 @@ pub(crate) struct KeyUse {
     pub(crate) lost_value: Option<String>,
 }
 
-/// The expiry time of a key before a write. Earlier writes of the file have set a provisional one, so that the key lasts until this write.
+/// The expiry time of a key before a write. Earlier writes of the file have set a provisional one, so that
+/// the key lasts until this write.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum EarlierTtl {
     /// They have suspended the TTL.
@@ -115,7 +117,8 @@ pub struct Footprint {
     pub(crate) databases: BTreeSet<Option<usize>>,
     /// It may change something that this footprint does not name.
     pub(crate) is_unbounded: bool,
-    /// The numbers of its jobs and stream entries, which a later write of the file adds. Its removals of those have a number too.
+    /// The numbers of its jobs and stream entries, which a later write of the file adds. Its removals of
+    /// those have a number too.
     pub(crate) additions: Vec<usize>,
     /// The additions of earlier writes that it adds or consumes.
     pub(crate) needs: Vec<usize>,
@@ -127,7 +130,8 @@ pub struct Footprint {
     pub(crate) hazards: BTreeSet<Hazard>,
     /// The jobs from before the fork that it removes or completes, and that a client may have replaced.
     pub(crate) ended_jobs: Vec<EndedJob>,
-    /// The keys of which other writes of the file have a net result that includes a removal or a TTL of this one.
+    /// The keys of which other writes of the file have a net result that includes a removal or a TTL of this
+    /// one.
     pub(crate) netted_keys: BTreeSet<DbKey>,
     /// `None` if the footprint was inferred from the commands alone.
     pub source: Option<Source>,

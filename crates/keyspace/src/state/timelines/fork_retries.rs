@@ -1,9 +1,12 @@
-//! The ONCE requests that clients may have retried after a fork. The lost timeline may have executed them too (R196).
+//! The ONCE requests that clients may have retried after a fork. The lost timeline may have executed them too
+//! (R196).
 //!
-//! A session forgets its numbers within seconds, and the lost writes may be replayed days later. Only requests that were in flight are
-//! retried, so their numbers are within one window of the first number that the session executes on the new timeline.
+//! A session forgets its numbers within seconds, and the lost writes may be replayed days later. Only
+//! requests that were in flight are retried, so their numbers are within one window of the first number that
+//! the session executes on the new timeline.
 //!
-//! After two takeovers, the retry is on the lost timeline, and the first attempt is among the last requests before the fork.
+//! After two takeovers, the retry is on the lost timeline, and the first attempt is among the last requests
+//! before the fork.
 
 use std::collections::BTreeMap;
 
@@ -53,14 +56,16 @@ impl ForkRetries {
         self.set((session, self.fork), n);
     }
 
-    /// Notes the numbers that a session remembers at the fork, highest first. They leave half of the records to the requests after it.
+    /// Notes the numbers that a session remembers at the fork, highest first. They leave half of the records
+    /// to the requests after it.
     pub(crate) fn note_before_fork(&mut self, session: u64, numbers: impl Iterator<Item = u64>) {
         if self.records.len() < RECORDS_MAX / 2 && !is_injected(Bug::ForkForgetsRetries) {
             numbers.for_each(|n| self.set((session, self.fork.saturating_sub(1)), n));
         }
     }
 
-    /// Whether a retry of this request would have been noted. A reverted majority loses requests without beginning a fork.
+    /// Whether a retry of this request would have been noted. A reverted majority loses requests without
+    /// beginning a fork.
     pub(crate) fn covers(&self, session: u64, n: u64) -> bool {
         session <= self.fork
             && self

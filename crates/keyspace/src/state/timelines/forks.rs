@@ -1,7 +1,7 @@
 //! The Raft terms and the fencing tokens of a new timeline (R157, R195).
 //!
-//! Two forks of one history may know nothing of each other, so no counter can order them. The term of a fork therefore encodes its time,
-//! and the tokens follow from the term. Both stay below 2^53 until the year 2088.
+//! Two forks of one history may know nothing of each other, so no counter can order them. The term of a fork
+//! therefore encodes its time, and the tokens follow from the term. Both stay below 2^53 until the year 2088.
 
 use quorate_inject::{Bug, is_injected};
 
@@ -11,7 +11,8 @@ use crate::state::keyspace::Keyspace;
 pub const FORK_TERMS: u64 = 1 << 22;
 /// At cluster version 7, the fencing tokens advance when the term reaches the next multiple of this.
 pub const TAKEOVER_TERMS: u64 = 1 << 26;
-/// A fork skips at least the fencing tokens of 30 days, which the old timeline may still issue while it is cut off.
+/// A fork skips at least the fencing tokens of 30 days, which the old timeline may still issue while it is
+/// cut off.
 pub(crate) const TAKEOVER_TOKENS: u64 = 30 * 86_400 * 1_000_000;
 /// The start of 2020, in Unix milliseconds.
 const EPOCH_MS: u64 = 1_577_836_800_000;
@@ -36,8 +37,9 @@ fn first_token_of(term: u64) -> u64 {
 }
 
 impl Keyspace {
-    /// Gives a restored state of an older cluster version the tokens of its new timeline, which apply does only from version 8 on. The
-    /// cluster may have been upgraded and forked since the backup. Call it only on a state that will seed a new cluster.
+    /// Gives a restored state of an older cluster version the tokens of its new timeline, which apply does
+    /// only from version 8 on. The cluster may have been upgraded and forked since the backup. Call it only
+    /// on a state that will seed a new cluster.
     pub fn prepare_tokens_for_fork(&mut self, term: u64) {
         let level = self.level();
         if level.supports_once && !level.forks_by_timeline {
@@ -46,7 +48,8 @@ impl Keyspace {
         }
     }
 
-    /// Advances the fencing tokens in the takeover of an active-active region, which may have forked while it was cut off.
+    /// Advances the fencing tokens in the takeover of an active-active region, which may have forked while it
+    /// was cut off.
     pub(crate) fn skip_tokens_of_lost_region(&mut self) {
         let time_ms = self.meta.time_ms;
         self.meta.last_token = self.meta.last_token.max(time_ms * 1000) + TAKEOVER_TOKENS;
@@ -83,7 +86,8 @@ impl Keyspace {
         let are_clocks_right = first >= time_ms * 1000 + TAKEOVER_TOKENS
             && last < first_token_of(fork_term_at(time_ms + SKEW_MS_MAX));
         self.meta.last_token = match (follows_term, are_clocks_right) {
-            // `last` exceeds `first` if this shard has already got tokens of the new timeline from another one.
+            // `last` exceeds `first` if this shard has already got tokens of the new timeline from another
+            // one.
             (true, true) => first.max(last + FORK_TERMS / 8),
             (true, false) => first.max(last + TAKEOVER_TOKENS),
             (false, _) => last + TAKEOVER_TOKENS,

@@ -1,4 +1,5 @@
-//! The access set of a cross-shard transaction: the keys that its commands look up in the workspace, and its writes for each shard.
+//! The access set of a cross-shard transaction: the keys that its commands look up in the workspace, and its
+//! writes for each shard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,13 +14,15 @@ use crate::state::sharding::slot_map::SlotMap;
 
 /// The error of a transaction whose steps exceed their limit.
 pub const WRITES_TOO_LARGE: CommandError = CommandError::fixed(
-    "OOM the transaction was not applied: its writes across shards exceed maxmemory or 1 GiB, or a quarter of request-memory-max. Split it, or give its keys one hash tag",
+    "OOM the transaction was not applied: its writes across shards exceed maxmemory or 1 GiB, or a quarter \
+     of request-memory-max. Split it, or give its keys one hash tag",
 );
 
 /// What a command that depends on all keys of all shards needs before it can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub enum AllKeys {
-    /// All shards must be locked, but their keys need not be loaded: FLUSHALL, FLUSHDB, SWAPDB, and the commands that use listings.
+    /// All shards must be locked, but their keys need not be loaded: FLUSHALL, FLUSHDB, SWAPDB, and the
+    /// commands that use listings.
     Locked,
     /// All shards must be locked and loaded: RANDOMKEY, and KEYS, SCAN and DBSIZE without listings.
     Loaded,
@@ -105,7 +108,8 @@ pub(crate) enum Place {
     Here,
     /// The leader of its shard has executed it, and has produced its steps.
     Leader,
-    /// It runs on excerpts of remote keys. This has the shards of those keys, each with the length of its steps before the command.
+    /// It runs on excerpts of remote keys. This has the shards of those keys, each with the length of its
+    /// steps before the command.
     Excerpts(BTreeMap<usize, usize>),
 }
 
@@ -229,7 +233,8 @@ impl AccessSet {
 
 /// The [remote keys](super::remote_keys) of a run.
 impl AccessSet {
-    /// Starts a command that names these remote keys. Its lookups of them find excerpts, or have no effect on the result.
+    /// Starts a command that names these remote keys. Its lookups of them find excerpts, or have no effect on
+    /// the result.
     pub(crate) fn begin_remote_command(&mut self, keys: &BTreeSet<&[u8]>) {
         keys.iter().for_each(|key| self.remote.mark_used(key));
         self.named_remote = keys.iter().map(|key| Box::from(*key)).collect();
@@ -256,8 +261,8 @@ impl AccessSet {
         }
     }
 
-    /// Returns whether all `keys` are remote keys of `shard`. Otherwise the run is discarded. In a later one they are remote, or the
-    /// command has the values of its `remote` keys.
+    /// Returns whether all `keys` are remote keys of `shard`. Otherwise the run is discarded. In a later one
+    /// they are remote, or the command has the values of its `remote` keys.
     pub(crate) fn make_remote<'a>(
         &mut self,
         shard: usize,
@@ -280,9 +285,11 @@ impl AccessSet {
         are_remote
     }
 
-    /// Ends a run. Returns whether it must be repeated after further answers or values have arrived from other nodes.
+    /// Ends a run. Returns whether it must be repeated after further answers or values have arrived from
+    /// other nodes.
     ///
-    /// A call does not see what other commands of its run do to a whole database, to the users or to the captures.
+    /// A call does not see what other commands of its run do to a whole database, to the users or to the
+    /// captures.
     pub(crate) fn end_run(&mut self, is_single_command: bool) -> bool {
         let (mut whole, to_list, has_needed_all, lacks_keys) = {
             let looks = &mut *self.lookups();
@@ -305,7 +312,8 @@ impl AccessSet {
 
 /// The [listings](super::remote_keys::listings) of a run.
 impl AccessSet {
-    /// Whether KEYS, SCAN and DBSIZE use listings. A listing does not show what an earlier command has done to a whole database.
+    /// Whether KEYS, SCAN and DBSIZE use listings. A listing does not show what an earlier command has done
+    /// to a whole database.
     pub(crate) fn uses_listings(&self) -> bool {
         self.offers_listings && self.loaded_shards.is_empty() && !self.lookups().has_needed_all
     }
@@ -315,7 +323,8 @@ impl AccessSet {
         self.is_loaded(key) && self.remote.get(key).is_none()
     }
 
-    /// Records that a reply depends on whether such keys exist in any shard. A listing does not show what calls have done to them.
+    /// Records that a reply depends on whether such keys exist in any shard. A listing does not show what
+    /// calls have done to them.
     pub(crate) fn depend_on_keys(&self, is_concerned: impl Fn(&[u8]) -> bool) {
         if !self.all_locked {
             let looks = &mut *self.lookups();
@@ -326,7 +335,8 @@ impl AccessSet {
         }
     }
 
-    /// Discards the run, so that the next one has this listing. A run that is discarded anyway may ask for what the real one does not need.
+    /// Discards the run, so that the next one has this listing. A run that is discarded anyway may ask for
+    /// what the real one does not need.
     pub(crate) fn need_listing(&self, query: ListingQuery) {
         let looks = &mut *self.lookups();
         if self.all_locked && self.guessed.is_empty() && looks.missing.is_empty() {

@@ -27,8 +27,8 @@ impl Keyspace {
         keys.into_iter().map(version).collect()
     }
 
-    /// Whether a key is unlocked, and unchanged as far as WATCH is concerned. Expiry is checked at `now_ms`, which may be ahead of the
-    /// log's time.
+    /// Whether a key is unlocked, and unchanged as far as WATCH is concerned. Expiry is checked at `now_ms`,
+    /// which may be ahead of the log's time.
     #[must_use]
     pub fn is_unchanged(
         &self,

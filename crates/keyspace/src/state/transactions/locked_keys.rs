@@ -1,5 +1,5 @@
-//! Acquiring and releasing transaction locks. Expiry, timers and blocked clients skip a locked key, and are checked again when it is
-//! released (R29).
+//! Acquiring and releasing transaction locks. Expiry, timers and blocked clients skip a locked key, and are
+//! checked again when it is released (R29).
 
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
@@ -32,7 +32,8 @@ impl Keyspace {
         self.txn_locks.holder(key).into_iter().chain(self.txn_locks.shared_holders(key))
     }
 
-    /// Whether a transaction can acquire no more locks here: it is aborted or committed, or its gateway node has restarted.
+    /// Whether a transaction can acquire no more locks here: it is aborted or committed, or its gateway node
+    /// has restarted.
     #[must_use]
     pub fn is_decided(&self, tid: TxnId) -> bool {
         self.txn_locks.is_decided(tid)
@@ -45,8 +46,8 @@ impl Keyspace {
         self.txn_locks.by_tid.contains_key(&tid)
     }
 
-    /// Whether an earlier start of this gateway node has a lock or an unconfirmed commit record here. The node's next batch shows that the
-    /// earlier start is over (R27).
+    /// Whether an earlier start of this gateway node has a lock or an unconfirmed commit record here. The
+    /// node's next batch shows that the earlier start is over (R27).
     #[must_use]
     pub fn has_txns_before(&self, node: u64, start: u64) -> bool {
         let before = TxnId { node, start: 0, n: 0 }..TxnId { node, start, n: 0 };
@@ -58,13 +59,15 @@ impl Keyspace {
                 .any(|(_, commit_record)| !commit_record.is_confirmed)
     }
 
-    /// A counter that increases with every lock release, so that callers know when to retry a locked key. It restarts with each keyspace.
+    /// A counter that increases with every lock release, so that callers know when to retry a locked key. It
+    /// restarts with each keyspace.
     #[must_use]
     pub fn lock_releases(&self) -> u64 {
         self.txn_locks.releases
     }
 
-    /// The log time, in milliseconds, until the last reservation for a refused transaction or command expires (R33).
+    /// The log time, in milliseconds, until the last reservation for a refused transaction or command expires
+    /// (R33).
     #[must_use]
     pub fn reserved_ms(&self) -> u64 {
         self.txn_locks
@@ -75,15 +78,16 @@ impl Keyspace {
             .unwrap_or(0)
     }
 
-    /// The transactions that have had a lock here since before this log time, each with its coordinator shard.
+    /// The transactions that have had a lock here since before this log time, each with its coordinator
+    /// shard.
     #[must_use]
     pub fn stale_locks(&self, before_ms: u64) -> Vec<(TxnId, u64)> {
         let overdue = self.txn_locks.by_tid.iter().filter(|(_, lock)| lock.since_ms < before_ms);
         overdue.map(|(tid, lock)| (*tid, lock.coordinator)).collect()
     }
 
-    /// The commit record of a transaction that this shard coordinates: its commit time, and the writes of the participants that are not
-    /// known to have committed.
+    /// The commit record of a transaction that this shard coordinates: its commit time, and the writes of the
+    /// participants that are not known to have committed.
     #[must_use]
     pub fn commit_record(&self, tid: TxnId) -> Option<(u64, ParticipantWrites<'_>)> {
         let commit_record = self.txn_locks.commit_records.get(&tid)?;
@@ -92,8 +96,8 @@ impl Keyspace {
         Some((commit_record.time_ms, participants))
     }
 
-    /// The transactions with a commit record here, each with the participants that are not known to have committed. An empty list means
-    /// that only the confirmation of the gateway node is missing.
+    /// The transactions with a commit record here, each with the participants that are not known to have
+    /// committed. An empty list means that only the confirmation of the gateway node is missing.
     #[must_use]
     pub fn unresolved_commits(&self) -> Vec<(TxnId, Vec<u64>)> {
         let commit_records = self.txn_locks.commit_records.iter();
@@ -189,7 +193,8 @@ impl Keyspace {
         self.record_change(Effect::TxnLock, 2, tid.n);
     }
 
-    /// Releases the locks of an attempt that did not commit. The keys are reserved, so that its retry comes before younger transactions.
+    /// Releases the locks of an attempt that did not commit. The keys are reserved, so that its retry comes
+    /// before younger transactions.
     pub(crate) fn release_for_retry(&mut self, tid: TxnId) {
         let lock = self.txn_locks.by_tid.get(&tid).cloned();
         self.release_locks(tid);
@@ -211,8 +216,8 @@ impl Keyspace {
         }
     }
 
-    /// Whether expiry and timers are suspended, because the whole shard, a slot range or the target key of a capture is locked, or
-    /// because the cluster loads its first copy as a region.
+    /// Whether expiry and timers are suspended, because the whole shard, a slot range or the target key of a
+    /// capture is locked, or because the cluster loads its first copy as a region.
     pub(crate) fn timers_suspended(&self) -> bool {
         self.is_joining()
             || !self.txn_locks.is_empty()

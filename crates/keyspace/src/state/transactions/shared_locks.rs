@@ -1,7 +1,9 @@
-//! Shared locks: the commands of pipelines over several logs, prepared here and waiting for their commit record (R130 to R134).
+//! Shared locks: the commands of pipelines over several logs, prepared here and waiting for their commit
+//! record (R130 to R134).
 //!
-//! Shared locks never conflict with each other. They conflict with exclusive locks and with every other command on their keys. Keys expire
-//! and are evicted as usual, because the prepared commands run at this log's own time (R133).
+//! Shared locks never conflict with each other. They conflict with exclusive locks and with every other
+//! command on their keys. Keys expire and are evicted as usual, because the prepared commands run at this
+//! log's own time (R133).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -73,7 +75,8 @@ impl TxnLocks {
             || self.shared_holders(key).next().is_some() && !is_injected(Bug::SharedLockIgnored)
     }
 
-    /// Grants a shared lock, unless one of the keys has an exclusive lock or is reserved for a command or transaction that waits (R132).
+    /// Grants a shared lock, unless one of the keys has an exclusive lock or is reserved for a command or
+    /// transaction that waits (R132).
     pub(crate) fn acquire_shared(&mut self, tid: TxnId, prepared: PreparedCommands, now_ms: u64) -> bool {
         self.expire_reservations(now_ms);
         let is_locked = self.by_tid.values().any(|lock| prepared.overlaps(&lock.scope));

@@ -1,9 +1,10 @@
-//! The two-phase commit state of a shard: the locks of cross-shard transactions, and the commit and abort records of those that this shard
-//! coordinates (R25 to R39).
+//! The two-phase commit state of a shard: the locks of cross-shard transactions, and the commit and abort
+//! records of those that this shard coordinates (R25 to R39).
 //!
-//! A transaction locks keys by name, in all databases, or a slot range, or the whole shard. It never waits for a lock: when refused, it releases its locks
-//! in all shards and retries. The refused keys are reserved for it, oldest transaction first, so that it does not starve. All of this is a
-//! function of the log, and is included in snapshots and digests.
+//! A transaction locks keys by name, in all databases, or a slot range, or the whole shard. It never waits
+//! for a lock: when refused, it releases its locks in all shards and retries. The refused keys are reserved
+//! for it, oldest transaction first, so that it does not starve. All of this is a function of the log, and is
+//! included in snapshots and digests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,18 +15,22 @@ use quorate_inject::{Bug, is_injected};
 use super::shared_locks::PreparedCommands;
 use crate::state::sharding::slot::slot;
 
-/// Released keys stay reserved at least this long (R33). That covers the commit of one entry on slow disks and networks, since the retry
-/// arrives with the next entry.
+/// Released keys stay reserved at least this long (R33). That covers the commit of one entry on slow disks
+/// and networks, since the retry arrives with the next entry.
 const RESERVATION_MS: u64 = 100;
-/// A transaction that has been retrying for long may need longer to return. Its reservation lasts half of that time, up to this limit.
+/// A transaction that has been retrying for long may need longer to return. Its reservation lasts half of
+/// that time, up to this limit.
 const RESERVATION_MS_MAX: u64 = 1000;
-/// While the log time does not advance, each attempt shortens older reservations by a third of their remaining time, and by at least this.
+/// While the log time does not advance, each attempt shortens older reservations by a third of their
+/// remaining time, and by at least this.
 const ATTEMPT_MS: u64 = 10;
 /// The most reservations. The oldest are kept.
 const RESERVATIONS_MAX: usize = 256;
-/// The most key bytes in one reservation, as counted by [`LockScope::bytes`]. A transaction that needs more reserves the whole shard.
+/// The most key bytes in one reservation, as counted by [`LockScope::bytes`]. A transaction that needs more
+/// reserves the whole shard.
 const RESERVATION_BYTES_MAX: usize = 64 << 10;
-/// A request for more keys than this reserves all of them, not only the refused ones. Otherwise some other key would always be locked.
+/// A request for more keys than this reserves all of them, not only the refused ones. Otherwise some other
+/// key would always be locked.
 const FEW_KEYS: usize = 16;
 /// The byte limit for locks and pending participant writes. Beyond it, no further lock is granted (R39).
 const BYTES_MAX: usize = 64 << 20;
@@ -71,12 +76,14 @@ impl TxnId {
 /// A set of key names.
 pub(crate) type KeySet = BTreeSet<Arc<[u8]>>;
 
-/// What a lock or a reservation covers: some keys, a slot range or the whole shard. The last two include future keys.
+/// What a lock or a reservation covers: some keys, a slot range or the whole shard. The last two include
+/// future keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LockScope {
     pub(crate) whole: bool,
     pub(crate) keys: KeySet,
-    /// The slots of a migration chunk (R137). Such a lock also covers the slot map, so two of them always conflict, even if they are empty.
+    /// The slots of a migration chunk (R137). Such a lock also covers the slot map, so two of them always
+    /// conflict, even if they are empty.
     pub(crate) slots: Option<Range<u16>>,
 }
 
@@ -151,7 +158,8 @@ impl CommitRecord {
     }
 }
 
-/// The owner of a reservation: the time of its first attempt, its gateway node, and that node's start counter.
+/// The owner of a reservation: the time of its first attempt, its gateway node, and that node's start
+/// counter.
 pub(crate) type ReservationId = (u64, u64, u64);
 
 fn reserved_until((since_ms, ..): ReservationId, now_ms: u64) -> u64 {
@@ -176,11 +184,13 @@ pub(crate) struct TxnLocks {
     range: Option<TxnId>,
     pub(crate) reservations: BTreeMap<ReservationId, Reservation>,
     pub(crate) commit_records: BTreeMap<TxnId, CommitRecord>,
-    /// The abort records: for each gateway node, the (start, number) up to which transactions can no longer acquire locks (R26).
+    /// The abort records: for each gateway node, the (start, number) up to which transactions can no longer
+    /// acquire locks (R26).
     pub(crate) abort_records: BTreeMap<u64, (u64, u64)>,
     /// The numbers of the blocked clients that were skipped because of a lock.
     pub(crate) skipped_clients: BTreeSet<u64>,
-    /// The transactions whose prepared commands run after the current command, in order. Empty between commands.
+    /// The transactions whose prepared commands run after the current command, in order. Empty between
+    /// commands.
     pub(crate) scheduled: Vec<TxnId>,
     /// The size of the locks and commit records.
     bytes: usize,
@@ -272,8 +282,8 @@ impl TxnLocks {
         let mut is_free = refused == LockScope::default() && !self.whole.as_ref().is_some_and(others);
         if is_free && self.reservations.get(&me).is_some_and(|own| own.until_ms == reserved_until(me, now_ms))
         {
-            // The log time has not advanced since the last attempt, as happens while the leader's clock is behind it. Attempts then age the
-            // reservations instead.
+            // The log time has not advanced since the last attempt, as happens while the leader's clock is
+            // behind it. Attempts then age the reservations instead.
             for (_, reservation) in self
                 .reservations
                 .range_mut(..me)
@@ -331,7 +341,8 @@ impl TxnLocks {
             if !reservation.scope.keys.contains(&key) {
                 bytes += RECORD_BYTES + key.len();
                 if bytes > RESERVATION_BYTES_MAX {
-                    // A command does not reserve the whole shard, because any other command would end that reservation.
+                    // A command does not reserve the whole shard, because any other command would end that
+                    // reservation.
                     reservation.scope.whole |= reservation_id.1 != NO_NODE;
                     break;
                 }
@@ -358,7 +369,8 @@ impl TxnLocks {
         }
     }
 
-    /// Ends the reservations of a single-shard command that has run. A small command does not end a large reservation.
+    /// Ends the reservations of a single-shard command that has run. A small command does not end a large
+    /// reservation.
     pub(crate) fn command_ran(&mut self, scope: &LockScope) {
         let is_for_it = |reservation: &Reservation| {
             reservation.scope.overlaps(scope) && (scope.is_large() || !reservation.scope.is_large())
@@ -403,8 +415,8 @@ impl TxnLocks {
         self.commit_records.insert(tid, commit_record);
     }
 
-    /// Records that these participants have committed or, with no shards, that the gateway node knows the outcome. The commit record is
-    /// dropped when both are complete.
+    /// Records that these participants have committed or, with no shards, that the gateway node knows the
+    /// outcome. The commit record is dropped when both are complete.
     pub(crate) fn acknowledge(&mut self, tid: TxnId, shards: &[u64]) {
         let Some(commit_record) = self.commit_records.get_mut(&tid) else { return };
         self.bytes -= commit_record.bytes();
@@ -418,7 +430,8 @@ impl TxnLocks {
         }
     }
 
-    /// Called when a gateway node has restarted. Its earlier starts will neither ask for an outcome (R27) nor use a reservation.
+    /// Called when a gateway node has restarted. Its earlier starts will neither ask for an outcome (R27) nor
+    /// use a reservation.
     pub(crate) fn gateway_restarted(&mut self, node: u64, start: u64) {
         self.reservations.retain(|reservation_id, _| reservation_id.1 != node || reservation_id.2 >= start);
         let before = TxnId { node, start: 0, n: 0 }..TxnId { node, start, n: 0 };

@@ -1,6 +1,8 @@
-//! The write set of a speculative execution: the changes that one element makes to copies of its keys, in order.
+//! The write set of a speculative execution: the changes that one element makes to copies of its keys, in
+//! order.
 //!
-//! Only the scratch keyspace of a worker thread has one. The changes are later repeated in the real keyspace, through the same primitives.
+//! Only the scratch keyspace of a worker thread has one. The changes are later repeated in the real keyspace,
+//! through the same primitives.
 
 #![expect(clippy::disallowed_methods, reason = "the counts are local to the node (R204)")]
 
@@ -17,7 +19,8 @@ use quorate_script::Sha;
 use crate::state::keyspace::{Expiry, Keyspace};
 use crate::state::storage::key::Key;
 
-/// The most memory that the results of one parallel run may take. The element that exceeds it is executed serially (R201).
+/// The most memory that the results of one parallel run may take. The element that exceeds it is executed
+/// serially (R201).
 pub const RUN_BYTES_MAX: usize = 32 << 20;
 /// A worker adds to the count of its run in steps of this size.
 const STEP_BYTES: usize = 64 << 10;
@@ -49,7 +52,8 @@ pub(crate) struct UsedKey {
 #[derive(Debug, Default)]
 pub(crate) struct Writes {
     pub(crate) keys: Vec<UsedKey>,
-    /// Each change, with the position of its key in `keys` and the version of the scratch keyspace at that time.
+    /// Each change, with the position of its key in `keys` and the version of the scratch keyspace at that
+    /// time.
     pub(crate) changes: Vec<(usize, u64, Change)>,
     /// The cached scripts that it ran.
     pub(crate) scripts: Vec<Sha>,

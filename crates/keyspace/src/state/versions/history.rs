@@ -1,7 +1,9 @@
-//! The history of the keys: the record before each change of the last `history-keep` seconds, and who made the change.
+//! The history of the keys: the record before each change of the last `history-keep` seconds, and who made
+//! the change.
 //!
-//! The changes form one queue in log order. The changes of one key are linked from the newest to the oldest. A clone of a record shares
-//! its memory with the live one. The history is local to the node, and no result of apply depends on it.
+//! The changes form one queue in log order. The changes of one key are linked from the newest to the oldest.
+//! A clone of a record shares its memory with the live one. The history is local to the node, and no result
+//! of apply depends on it.
 #![allow(clippy::disallowed_methods, reason = "memory accounting is node-local")]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -49,7 +51,8 @@ pub(crate) struct Change {
     previous: u64,
     /// The number of consecutive earlier changes of the key that have the same generation.
     depth: u32,
-    /// Of those, the one whose depth is this one's without its lowest bit, or 0. A search by time takes logarithmic time with it.
+    /// Of those, the one whose depth is this one's without its lowest bit, or 0. A search by time takes
+    /// logarithmic time with it.
     skip: u64,
     pub(crate) db: u16,
     /// See [`History::generations`].
@@ -57,7 +60,8 @@ pub(crate) struct Change {
     /// Its memory without the old value, and what that value does not share with the next one.
     bytes: usize,
     value_bytes: usize,
-    /// The record before the change. It has [`VERSION_MAX`] if no moment can see it: the key was missing, or the same entry wrote it.
+    /// The record before the change. It has [`VERSION_MAX`] if no moment can see it: the key was missing, or
+    /// the same entry wrote it.
     pub(crate) before: Record,
     /// False if `before` lacks its value.
     pub(in crate::state) has_value: bool,
@@ -81,7 +85,8 @@ pub(crate) enum DatabaseChangeKind {
     Swap(usize, usize),
 }
 
-/// Changes that have one time: an entry, or the writes of a cross-shard transaction. The fields are those of [`Change`].
+/// Changes that have one time: an entry, or the writes of a cross-shard transaction. The fields are those of
+/// [`Change`].
 #[derive(Debug, Clone, Copy)]
 struct Segment {
     time_ms: u64,
@@ -343,7 +348,8 @@ impl History {
         self.push_database_change(DatabaseChangeKind::Swap(a, b));
     }
 
-    /// Called when the number of databases changes, which ends the earlier history. Dropped databases are empty.
+    /// Called when the number of databases changes, which ends the earlier history. Dropped databases are
+    /// empty.
     pub(in crate::state) fn resized(&mut self, databases: usize) {
         let fresh = std::iter::successors(Some(self.next_generation), |n| Some(n.wrapping_add(1)));
         self.generations = self.generations.iter().copied().chain(fresh).take(databases).collect();
@@ -439,7 +445,8 @@ impl History {
 }
 
 impl Keyspace {
-    /// Configures the history and the read views. `keep_ms` of 0 turns the history off. `now_ms` is this node's time.
+    /// Configures the history and the read views. `keep_ms` of 0 turns the history off. `now_ms` is this
+    /// node's time.
     pub fn set_history(&mut self, keep_ms: u64, bytes_max: usize, now_ms: u64) {
         self.observers.views.bytes_max = bytes_max;
         let keep_ms =
@@ -468,7 +475,8 @@ impl Keyspace {
         }
     }
 
-    /// Makes [`Self::set_history`] keep a history until the result is dropped. A view of several logs opens from their histories.
+    /// Makes [`Self::set_history`] keep a history until the result is dropped. A view of several logs opens
+    /// from their histories.
     #[must_use]
     pub fn hold_history(&self) -> Arc<()> {
         Arc::clone(&self.observers.views.holds)

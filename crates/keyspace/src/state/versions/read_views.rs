@@ -1,8 +1,10 @@
-//! Read views: the keys as they were at one moment, while later entries change them. `QUORATE SNAPSHOT` opens one.
+//! Read views: the keys as they were at one moment, while later entries change them. `QUORATE SNAPSHOT` opens
+//! one.
 //!
-//! A moment is a log time, and includes all entries up to that time. A view saves a record before its first change; the clone shares its
-//! bytes. A record that has changed or was created since the moment is recognized by its version. A view of the past finds the changes
-//! from before it opened in the [history](super::history). Rollback needs no support: it restores a record that equals the saved one
+//! A moment is a log time, and includes all entries up to that time. A view saves a record before its first
+//! change; the clone shares its bytes. A record that has changed or was created since the moment is
+//! recognized by its version. A view of the past finds the changes from before it opened in the
+//! [history](super::history). Rollback needs no support: it restores a record that equals the saved one
 //! (R180). Views are local to the node, and no result of apply depends on them.
 #![allow(clippy::disallowed_methods, reason = "memory accounting is node-local")]
 
@@ -26,8 +28,8 @@ const VIEWS_MAX: usize = 256;
 const SHARED_ENTRY_BYTES: usize = 28;
 
 const TOO_OLD: CommandError = CommandError::fixed(
-    "TOOOLD this node no longer keeps the snapshot: it exceeded history-memory-max, or the node has replaced its data. \
-     QUORATE SNAPSHOT opens a new one",
+    "TOOOLD this node no longer keeps the snapshot: it exceeded history-memory-max, or the node has replaced \
+     its data. QUORATE SNAPSHOT opens a new one",
 );
 const NO_HISTORY: CommandError =
     CommandError::fixed("TOOOLD this node keeps no history: CONFIG SET history-keep seconds turns it on");
@@ -48,7 +50,8 @@ pub struct ReadView {
 }
 
 impl ReadView {
-    /// A view of a past moment that needs no opening. Each read fails unless the history still has the moment.
+    /// A view of a past moment that needs no opening. Each read fails unless the history still has the
+    /// moment.
     #[must_use]
     pub fn of_history(time_ms: u64) -> Self {
         Self { time_ms: Arc::new(time_ms), is_open: false }
@@ -71,7 +74,8 @@ pub(crate) struct ReadViews {
     pub(in crate::state) bytes_max: usize,
     /// See [`Keyspace::hold_history`].
     pub(in crate::state) holds: Arc<()>,
-    /// What the views and `garbage` retain. Memory that several views share counts once, until it is really freed.
+    /// What the views and `garbage` retain. Memory that several views share counts once, until it is really
+    /// freed.
     bytes: usize,
     /// The sum of all increases of `bytes`.
     charged: usize,
@@ -91,7 +95,8 @@ struct View {
     sections: Vec<Section>,
     /// The section of each database, indexed by its current number.
     section_of: Vec<Option<usize>>,
-    /// The hashes of the keys whose large value the view may share, each with the bytes that writes can still leave to it.
+    /// The hashes of the keys whose large value the view may share, each with the bytes that writes can still
+    /// leave to it.
     shared: BTreeMap<u64, usize>,
     /// [`ReadViews::charged`] when it opened.
     charged_before: usize,
@@ -261,7 +266,8 @@ impl ReadViews {
         self.charge(bytes.min(left.unwrap_or(0)));
     }
 
-    /// Frees an old value that has `bytes` beside the newer versions. What a view shares with it stays counted.
+    /// Frees an old value that has `bytes` beside the newer versions. What a view shares with it stays
+    /// counted.
     pub(in crate::state) fn adopt(&mut self, value: Value, bytes: usize) {
         let freed = self.garbage.push(value);
         self.charge(bytes.saturating_sub(freed));
@@ -341,8 +347,8 @@ impl<'a> ViewDatabase<'a> {
         }
     }
 
-    /// The records from a hash on, in hash order. Their values may be missing. Each record that the view skips yields `None`, so that
-    /// callers can limit their work.
+    /// The records from a hash on, in hash order. Their values may be missing. Each record that the view
+    /// skips yields `None`, so that callers can limit their work.
     pub(crate) fn iter_from(self, from: u64) -> impl Iterator<Item = (u64, Option<&'a Record>)> {
         let saved = self.section.and_then(|section| section.saved.as_deref());
         let saved = saved.into_iter().flat_map(move |saved| saved.iter_from(from));
@@ -381,7 +387,8 @@ impl<'a> ViewDatabase<'a> {
 }
 
 impl Keyspace {
-    /// Opens a view of a past moment, or else of the current log time. That view can be read once an entry with a later time is applied.
+    /// Opens a view of a past moment, or else of the current log time. That view can be read once an entry
+    /// with a later time is applied.
     ///
     /// # Errors
     /// If this keyspace has no data or too many views, or if the history does not have the moment.
@@ -456,7 +463,8 @@ impl Keyspace {
         let oldest_ms = history.oldest_ms();
         if time_ms < oldest_ms {
             return Err(CommandError::new(format!(
-                "TOOOLD the history of this node begins at {oldest_ms}: see history-keep and history-memory-max"
+                "TOOOLD the history of this node begins at {oldest_ms}: see history-keep and \
+                 history-memory-max"
             )));
         }
         if time_ms >= self.meta.time_ms {

@@ -1,5 +1,6 @@
-//! Golden test of the bytes that release 9da9938 writes to disk and sends to other nodes. `9da9938.txt` has one line per value. That
-//! release generated the file, and it never changes. Later versions may only append bytes to a value, which old nodes ignore.
+//! Golden test of the bytes that release 9da9938 writes to disk and sends to other nodes. `9da9938.txt` has
+//! one line per value. That release generated the file, and it never changes. Later versions may only append
+//! bytes to a value, which old nodes ignore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

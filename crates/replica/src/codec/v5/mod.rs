@@ -1,8 +1,9 @@
 //! The disk and wire encoding of openraft's types in format version 5, the first released one.
 //!
-//! openraft may change its types, and so their bytes, in any release, but stored data must stay readable for ever. So values are converted
-//! to the types in this file before they are encoded, and back after they are decoded. openraft is built without serde, so none of its
-//! types can end up in a message or a file by accident. `golden.rs` pins the bytes.
+//! openraft may change its types, and so their bytes, in any release, but stored data must stay readable for
+//! ever. So values are converted to the types in this file before they are encoded, and back after they are
+//! decoded. openraft is built without serde, so none of its types can end up in a message or a file by
+//! accident. `golden.rs` pins the bytes.
 
 #[cfg(test)]
 mod golden;
@@ -211,8 +212,8 @@ pub(crate) enum Payload {
     Membership(Membership),
 }
 
-/// An entry inside a heartbeat. Heartbeats currently carry none. Entries have other encodings in the log and in replication: see
-/// `codec/mod.rs` and `transport/append.rs`.
+/// An entry inside a heartbeat. Heartbeats currently carry none. Entries have other encodings in the log and
+/// in replication: see `codec/mod.rs` and `transport/append.rs`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Entry {
     log_id: LogId,
@@ -279,7 +280,8 @@ pub(crate) enum AppendError {
     HigherVote(Vote),
 }
 
-/// The form has no room for the hint of a conflict. Without one, the leader finds the end of the common log by binary search.
+/// The form has no room for the hint of a conflict. Without one, the leader finds the end of the common log
+/// by binary search.
 impl StableEncoding for openraft::raft::AppendError<TypeConfig> {
     type Form = AppendError;
 
@@ -321,7 +323,8 @@ impl StableEncoding for VoteRequest<TypeConfig> {
     fn from_form(form: VoteRequestForm) -> Result<Self, &'static str> {
         let mut request =
             Self::new(StableEncoding::from_form(form.vote)?, StableEncoding::from_form(form.last_log_id)?);
-        // The form does not name the leader that has authorized the transfer. No node has the ID 0: the voter fills in its own leader.
+        // The form does not name the leader that has authorized the transfer. No node has the ID 0: the voter
+        // fills in its own leader.
         let unknown_leader = types::Vote::new_committed(request.vote.leader_id.term.saturating_sub(1), 0);
         request.leadership_transfer_from = form.leadership_transfer.then_some(unknown_leader);
         Ok(request)

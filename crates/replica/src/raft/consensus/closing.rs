@@ -1,7 +1,8 @@
 //! The local side of closing the shards other than shard 0.
 //!
-//! A node first stores the new generation, and only then deletes anything. It never opens a shard of an earlier generation again, because
-//! it would take part there without the entries that it has acknowledged (R231).
+//! A node first stores the new generation, and only then deletes anything. It never opens a shard of an
+//! earlier generation again, because it would take part there without the entries that it has acknowledged
+//! (R231).
 
 use std::io;
 use std::path::Path;
@@ -13,7 +14,8 @@ use super::Consensus;
 use crate::durable::durable;
 
 impl Consensus {
-    /// On shard 0, once it has applied a close: durably records that the shards before `generation` are closed.
+    /// On shard 0, once it has applied a close: durably records that the shards before `generation` are
+    /// closed.
     pub async fn begin_generation(&self, generation: u32) -> io::Result<()> {
         // Without the entry of the close, this data directory alone could no longer be restored (R232).
         durable(|done| self.log.sync(done)).await?;
@@ -38,7 +40,8 @@ impl Consensus {
         self.snapshots.forget_expected();
     }
 
-    /// Deletes the entries and the files of the closed shards, none of which may run. A crash leaves the rest to the next call.
+    /// Deletes the entries and the files of the closed shards, none of which may run. A crash leaves the rest
+    /// to the next call.
     pub async fn drop_closed_shards(&self) -> io::Result<()> {
         let generation = self.log.generation();
         if generation == 0 {
@@ -54,7 +57,8 @@ impl Consensus {
     }
 }
 
-/// The operations that remove the files of the shards before `generation`. `dir` has a directory for each shard, named by its ID.
+/// The operations that remove the files of the shards before `generation`. `dir` has a directory for each
+/// shard, named by its ID.
 fn removals(disk: &dyn Disk, dir: &Path, generation: u32) -> io::Result<Vec<Op>> {
     let is_closed = |name: &String| name.parse().is_ok_and(|id| !ShardId(id).is_in(generation));
 

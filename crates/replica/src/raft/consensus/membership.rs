@@ -11,7 +11,8 @@ use quorate_env::net::BoxFuture;
 use super::{Consensus, RaftView};
 use crate::types::{Member, Membership, MembershipChange, NodeId, TypeConfig};
 
-/// The error of a membership change that was not started. Retry on the new leader, or on this node a moment later.
+/// The error of a membership change that was not started. Retry on the new leader, or on this node a moment
+/// later.
 pub const NOT_LEADING: &str = "this node does not lead, or has not heard from a majority for a moment";
 
 fn refusal(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> String {
@@ -56,7 +57,8 @@ impl Consensus {
         Box::pin(async move { self.raft.change_membership(change, true).await.map(drop).map_err(refusal) })
     }
 
-    /// Completes a joint configuration that an earlier leader left behind. Adding or removing a learner does not complete it.
+    /// Completes a joint configuration that an earlier leader left behind. Adding or removing a learner does
+    /// not complete it.
     ///
     /// # Errors
     /// If there is no joint configuration, or this node is not the leader.
@@ -96,7 +98,8 @@ impl Consensus {
             while Instant::now() < end {
                 self.pause(Duration::from_millis(10)).await;
                 let view = self.view();
-                // A shard other than shard 0 may already have been transferred again. In a switchover, any node of the region will do.
+                // A shard other than shard 0 may already have been transferred again. In a switchover, any
+                // node of the region will do.
                 let is_handed_over = (!self.identity.is_shard_zero()
                     || view.is_standby(self.identity.node_id()))
                     && !view.is_leader
@@ -106,7 +109,8 @@ impl Consensus {
                 }
             }
             Err(format!(
-                "node {to} did not take over within 2 s; nothing was lost, this node remains the leader if it can"
+                "node {to} did not take over within 2 s; nothing was lost, this node remains the leader if \
+                 it can"
             ))
         })
     }

@@ -80,8 +80,8 @@ impl Proposer {
             return Ok(());
         }
         Err(format!(
-            "the cluster version is {level}, and the caller supports cluster versions up to {newest}: start it with the release that the other \
-             nodes run. Nothing in its data directory has changed"
+            "the cluster version is {level}, and the caller supports cluster versions up to {newest}: start \
+             it with the release that the other nodes run. Nothing in its data directory has changed"
         ))
     }
 
@@ -90,15 +90,16 @@ impl Proposer {
         let floor = self.identity.proposal_floor();
         let predates_fork = floor > 0 && self.raft.metrics().borrow_watched().current_term < floor;
 
-        // Recovering voters do not poll a former voter, so they could elect a leader without an entry that it commits. The refusal starts
-        // with the joint configuration, a whole round trip before the entry that ends the vote. So no batch can follow that entry.
+        // Recovering voters do not poll a former voter, so they could elect a leader without an entry that it
+        // commits. The refusal starts with the joint configuration, a whole round trip before the entry that
+        // ends the vote. So no batch can follow that entry.
         let is_demoted = self.is_demoted.load(Ordering::Relaxed) && !is_injected(Bug::FormerVoterProposes);
 
         !predates_fork && !is_demoted && self.region_lease.is_valid()
     }
 
-    /// Proposes a batch that already carries the leader's timestamp and seed. Calls `on_refused` if the batch was rejected before the
-    /// append, in which case it is certainly not applied.
+    /// Proposes a batch that already carries the leader's timestamp and seed. Calls `on_refused` if the batch
+    /// was rejected before the append, in which case it is certainly not applied.
     async fn propose(&self, batch: Bytes, on_refused: impl FnOnce() + Send + 'static) {
         let mut batch = Batch::new(batch);
         batch.compute_checksum().await;
@@ -156,15 +157,15 @@ impl Consensus {
         self.proposer.level.load(Ordering::Relaxed)
     }
 
-    /// Rejects a node that does not support the cluster version in force, before it joins or receives an entry that it could not read
-    /// (R84).
+    /// Rejects a node that does not support the cluster version in force, before it joins or receives an
+    /// entry that it could not read (R84).
     pub fn check_max_level(&self, newest: u16) -> Result<(), String> {
         self.proposer.check_max_level(newest)
     }
 
-    /// Proposes, on the leader, the entry that raises the cluster version: an empty batch without a gateway node. A binary that does not
-    /// support the version stops before this entry, with its data directory intact (R84). The entry is never retried, because a later
-    /// leader must poll the members again.
+    /// Proposes, on the leader, the entry that raises the cluster version: an empty batch without a gateway
+    /// node. A binary that does not support the version stops before this entry, with its data directory
+    /// intact (R84). The entry is never retried, because a later leader must poll the members again.
     pub fn raise_level(&self, level: u16) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let header = Header {

@@ -20,8 +20,9 @@ impl RecoveringShards {
         Self { known: shards.into_iter().collect(), may_lack_shards: true }
     }
 
-    /// Whether a shard that is opened now must recover, even if it has neither entries nor a vote. Their absence proves nothing in an
-    /// older copy of a data directory, and the other nodes do not detect that copy, because it declares itself as recovering (R143).
+    /// Whether a shard that is opened now must recover, even if it has neither entries nor a vote. Their
+    /// absence proves nothing in an older copy of a data directory, and the other nodes do not detect that
+    /// copy, because it declares itself as recovering (R143).
     pub(super) fn includes(&self, shard: ShardId) -> bool {
         self.may_lack_shards || self.known.contains(&shard)
     }
@@ -37,7 +38,8 @@ impl RecoveringShards {
         self.known.is_empty() && !self.may_lack_shards
     }
 
-    /// Records that the shards before `generation` are closed, and will never recover. Returns whether that makes the log trusted.
+    /// Records that the shards before `generation` are closed, and will never recover. Returns whether that
+    /// makes the log trusted.
     #[must_use]
     pub(super) fn remove_closed(&mut self, generation: u32) -> bool {
         let was_waiting = !self.known.is_empty();
@@ -45,23 +47,28 @@ impl RecoveringShards {
         was_waiting && self.known.is_empty() && !self.may_lack_shards
     }
 
-    /// Records that every shard of the node's earlier runs is open. Returns whether that makes the log trusted.
+    /// Records that every shard of the node's earlier runs is open. Returns whether that makes the log
+    /// trusted.
     #[must_use]
     pub(super) fn mark_complete(&mut self) -> bool {
         std::mem::take(&mut self.may_lack_shards) && self.known.is_empty()
     }
 }
 
-/// The doubts of a recovering shard that has no stored vote, given those of the node's log. `was_empty`: it had no entry either.
+/// The doubts of a recovering shard that has no stored vote, given those of the node's log. `was_empty`: it
+/// had no entry either.
 ///
-/// Such a shard is usually new, and must not inherit the doubts that could make it wait for ever. It may only lack entries.
+/// Such a shard is usually new, and must not inherit the doubts that could make it wait for ever. It may only
+/// lack entries.
 pub(super) fn doubts_without_vote(doubts: LogDoubts, was_empty: bool) -> LogDoubts {
-    // The first entry is durable before any vote, and only a cut removes it. A lost vote would need responses from all founders.
+    // The first entry is durable before any vote, and only a cut removes it. A lost vote would need responses
+    // from all founders.
     let may_have_voted = doubts.vote && (doubts.discarded || !was_empty);
     if may_have_voted || doubts.is_trusted() {
         return doubts;
     }
-    // A replica votes before it acknowledges, so no cut has taken what it acknowledged. A cut majority would elect no leader (R141).
+    // A replica votes before it acknowledges, so no cut has taken what it acknowledged. A cut majority would
+    // elect no leader (R141).
     LogDoubts { torn: true, vote: false, discarded: false, ..doubts }
 }
 

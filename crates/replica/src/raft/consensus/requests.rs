@@ -83,8 +83,9 @@ pub trait ClusterHandler: Send + Sync {
 }
 
 impl Consensus {
-    /// Returns the read index for a linearizable read that starts now (R4). The leader uses its leader lease; other nodes send one request
-    /// to the leader. Returns `None` if no leader is known or it does not respond in time.
+    /// Returns the read index for a linearizable read that starts now (R4). The leader uses its leader lease;
+    /// other nodes send one request to the leader. Returns `None` if no leader is known or it does not
+    /// respond in time.
     pub(crate) async fn read_index(&self, leader: Option<NodeId>) -> Option<ReadIndex> {
         let me = self.identity.node_id();
         if is_injected(Bug::ReadAfterLease) && leader == Some(me)
@@ -114,7 +115,8 @@ impl Consensus {
         self.peers.round_trip(id).timeout(least)
     }
 
-    /// Sends a request to another member. The connections run on the Raft runtime, whichever thread calls this.
+    /// Sends a request to another member. The connections run on the Raft runtime, whichever thread calls
+    /// this.
     pub(crate) async fn call(&self, to: NodeId, request: Request, limit: Duration) -> io::Result<Response> {
         self.peers.call(to, request, limit).await
     }

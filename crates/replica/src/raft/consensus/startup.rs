@@ -60,8 +60,9 @@ pub struct RaftArgs {
     pub timing: Timing,
     /// The cluster bus listener, shared by all shards.
     pub bus: Box<dyn Listener>,
-    /// Why the log may lack acknowledged entries. With any doubt the node starts as a recovering voter: it neither votes nor campaigns
-    /// until it has caught up with a leader, or until the longest log among all voters must win (R6, R8).
+    /// Why the log may lack acknowledged entries. With any doubt the node starts as a recovering voter: it
+    /// neither votes nor campaigns until it has caught up with a leader, or until the longest log among all
+    /// voters must win (R6, R8).
     pub doubts: LogDoubts,
     /// The requests that the operator discards, in any shard.
     pub discard_orders: Vec<DiscardOrder>,
@@ -124,7 +125,8 @@ impl Consensus {
         })
     }
 
-    /// Starts Raft for another shard, with snapshots in `dir`. `founders` is the shard's encoded initial membership.
+    /// Starts Raft for another shard, with snapshots in `dir`. `founders` is the shard's encoded initial
+    /// membership.
     pub fn start_shard<'a>(
         &'a self,
         shard: ShardId,
@@ -183,7 +185,8 @@ impl Consensus {
         } = begin;
         let snapshots =
             SnapshotStore::open(&env, dir.clone(), log.clone())?.within(node_shared.disk_space.clone());
-        // Fail here if a snapshot is missing. openraft would request a new one and wait for ever, because no replica runs yet.
+        // Fail here if a snapshot is missing. openraft would request a new one and wait for ever, because no
+        // replica runs yet.
         let snapshot = snapshots.newest_with_log(shard)?;
         let (events, receiver) = EventSender::new(env.memory.clone());
         let freshness = Arc::<ReadFreshness>::default();
@@ -241,7 +244,8 @@ impl Consensus {
             shard,
         };
         let alone = storage.is_only_voter.clone();
-        // A restarted voter has forgotten its lease promise to the leader, so it waits until any lease has expired (R3).
+        // A restarted voter has forgotten its lease promise to the leader, so it waits until any lease has
+        // expired (R3).
         let mut silence_end = Instant::now() + timing.silence_after_restart();
         if let Some(end) = node_shared.promises_end.filter(|_| !is_injected(Bug::RestartShortensPromise)) {
             silence_end = silence_end.max(end);
@@ -356,7 +360,8 @@ impl Consensus {
     }
 }
 
-/// Keeps the server metrics from waking their readers for each message of the leader, whose time they contain.
+/// Keeps the server metrics from waking their readers for each message of the leader, whose time they
+/// contain.
 fn ignore_leader_contacts(raft: &Raft) {
     let metrics = raft.server_metrics();
     let mut announced = metrics.borrow_watched().clone();
@@ -381,17 +386,20 @@ fn raft_config(timing: &Timing) -> Result<openraft::Config, String> {
         // A slow apply must not block Raft itself (R20).
         state_machine_channel_size: Some(1 << 20),
         replication_lag_threshold: u64::MAX / 2,
-        // The replica schedules snapshots and log compaction by bytes, because entries are batches of very different sizes.
+        // The replica schedules snapshots and log compaction by bytes, because entries are batches of very
+        // different sizes.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX / 2,
-        // A recovering voter may return with a shorter log. The handshake refuses every other follower that does (R143).
+        // A recovering voter may return with a shorter log. The handshake refuses every other follower that
+        // does (R143).
         allow_log_reversion: Some(true),
         enable_pre_vote: Some(true),
         // openraft would campaign as soon as it starts, before this node has decided whether it may (R3, R6).
         enable_elect: false,
         // `heartbeat.rs` triggers the heartbeats of all shards together.
         enable_tick: false,
-        // Unsafe with an in-memory state machine. A restarted voter has to wait out the leader lease anyway (R3).
+        // Unsafe with an in-memory state machine. A restarted voter has to wait out the leader lease anyway
+        // (R3).
         enable_leader_restore: Some(false),
         ..openraft::Config::default()
     };

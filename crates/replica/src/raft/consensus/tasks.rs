@@ -22,8 +22,9 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 const ANNOUNCE_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
 impl Consensus {
-    /// Enables elections once no lease promise of an earlier run can be broken (R3), and disables them whenever the log may lack
-    /// acknowledged entries (R5, R6, R8). Also contacts every member, so that each can reject this run.
+    /// Enables elections once no lease promise of an earlier run can be broken (R3), and disables them
+    /// whenever the log may lack acknowledged entries (R5, R6, R8). Also contacts every member, so that each
+    /// can reject this run.
     pub(super) async fn control_elections(
         self,
         votes_from: Instant,

@@ -55,7 +55,8 @@ impl RaftView {
 }
 
 impl Consensus {
-    /// The Raft state as this node sees it. A non-hosting node returns the state that the leader last reported.
+    /// The Raft state as this node sees it. A non-hosting node returns the state that the leader last
+    /// reported.
     pub fn view(&self) -> RaftView {
         self.host_state.leader_view().unwrap_or_else(|| self.own_view())
     }

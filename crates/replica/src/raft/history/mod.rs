@@ -1,7 +1,8 @@
 //! Checks that the members of a Raft group continue one history (R5).
 //!
-//! Raft assumes that an index and a term identify an entry, and that a leader has every committed entry. Neither holds after data
-//! directories were rolled back. So nodes send a [`HistoryReport`] wherever one continues from the position of another:
+//! Raft assumes that an index and a term identify an entry, and that a leader has every committed entry.
+//! Neither holds after data directories were rolled back. So nodes send a [`HistoryReport`] wherever one
+//! continues from the position of another:
 //!
 //! | sender | when | a receiver with another history |
 //! |---|---|---|
@@ -48,7 +49,8 @@ use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote, term_of};
 use precedence::{older_copy_yields_to, yields_to};
 use summary::LogSummary;
 
-/// A node counts as serving for this long after a linearizable read. An idle node makes four of them per second.
+/// A node counts as serving for this long after a linearizable read. An idle node makes four of them per
+/// second.
 pub(super) const READ_AGE_MAX: Duration = Duration::from_secs(1);
 /// A run that lacks acknowledged entries is reported for this long after its last handshake.
 const SHORT_RUN_AGE_MAX: Duration = Duration::from_millis(500);
@@ -130,11 +132,13 @@ impl History {
 
         let vote = self.vote().map(|vote| vote.leader_id);
         let mut report = self.report_whole_log_to(to);
-        // A leader that was rolled back with its memory continues its term, so the start of that term proves nothing.
+        // A leader that was rolled back with its memory continues its term, so the start of that term proves
+        // nothing.
         report.positions.extend(self.summary.position(connection.last_index));
         report.positions = sorted(report.positions);
 
-        // The receiver takes the last position for the term of the leader. A deposed leader may have another node's entries.
+        // The receiver takes the last position for the term of the leader. A deposed leader may have another
+        // node's entries.
         let last_term = report.positions.last().map(|position| position.term);
         let has_led = vote.is_some_and(|it| it.voted_for == report.node && Some(it.term) == last_term);
         if !has_led || vote != self.vote().map(|vote| vote.leader_id) {
@@ -163,7 +167,8 @@ impl History {
         Ok(())
     }
 
-    /// Checks the entries of a request that this node has already, which Raft would skip or overwrite. `leader` is `None` for an older binary.
+    /// Checks the entries of a request that this node has already, which Raft would skip or overwrite.
+    /// `leader` is `None` for an older binary.
     pub(super) fn check_append(
         &self,
         leader: Option<&HistoryReport>,
@@ -208,15 +213,16 @@ impl History {
             && !self.identity.was_removed(other.node)
         {
             self.identity.store_loss(&format!(
-                "a node {} that this cluster does not know has stopped with another history, and its data directory may have \
-                 acknowledged writes",
+                "a node {} that this cluster does not know has stopped with another history, and its data \
+                 directory may have acknowledged writes",
                 other.node
             ));
         }
         if is_injected(Bug::CopyIsNotInformed) {
             return;
         }
-        // A stopped node is on no timeline. Neither it nor a removed node may stop the nodes that have continued without it.
+        // A stopped node is on no timeline. Neither it nor a removed node may stop the nodes that have
+        // continued without it.
         if other.bus_cluster != self.identity.bus_cluster() || self.identity.was_removed(other.node) {
             return;
         }
@@ -230,7 +236,8 @@ impl History {
         }
     }
 
-    /// Fails if the leader of `term` has another history. `more` are positions of its log beside those in its report.
+    /// Fails if the leader of `term` has another history. `more` are positions of its log beside those in its
+    /// report.
     fn check_leader_positions(
         &self,
         term: u64,
@@ -242,7 +249,8 @@ impl History {
         leader.positions = sorted(more);
         let Some(index) = self.first_conflict(&leader.positions) else { return Ok(()) };
 
-        // A deposed leader may lack committed entries. Raft rejects its request, and the response makes it step down.
+        // A deposed leader may lack committed entries. Raft rejects its request, and the response makes it
+        // step down.
         if self.highest_term() > term {
             return Ok(());
         }
@@ -255,7 +263,8 @@ impl History {
 
     fn first_conflict(&self, other: &[Position]) -> Option<u64> {
         let forced_term = self.identity.proposal_floor();
-        // No recovery replaces what a single voter has committed, unless that voter is a copy which has served beside its cluster.
+        // No recovery replaces what a single voter has committed, unless that voter is a copy which has
+        // served beside its cluster.
         let keeps_all = self.is_only_voter.load(Ordering::Relaxed) && has_reached(other, forced_term);
         self.summary.first_conflict(other, if keeps_all { 0 } else { forced_term })
     }

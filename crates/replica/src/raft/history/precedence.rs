@@ -1,11 +1,13 @@
 //! Which of two nodes with different histories stops.
 //!
-//! Either history may have acknowledged writes, and the node that stops keeps its own. So these rules do not decide about data. They
-//! make sure that one writer remains, and that a returning node cannot stop a majority which serves.
+//! Either history may have acknowledged writes, and the node that stops keeps its own. So these rules do not
+//! decide about data. They make sure that one writer remains, and that a returning node cannot stop a
+//! majority which serves.
 
 use crate::transport::history::QuorumState;
 
-/// Whether a node stops if its committed entries conflict with those of the `other` node from the index `fork` on.
+/// Whether a node stops if its committed entries conflict with those of the `other` node from the index
+/// `fork` on.
 pub(super) fn yields_to(own: QuorumState, other: QuorumState, fork: u64) -> bool {
     // A copy can serve beside the cluster only with a membership that the cluster has replaced since.
     // If both have changed theirs, the indexes say nothing about their age, and only break a tie.
@@ -21,9 +23,11 @@ pub(super) fn yields_to(own: QuorumState, other: QuorumState, fork: u64) -> bool
     }
 }
 
-/// Whether a node stops if the `other` node knows a run that its data directory lacks. `has_served` means since the rollback.
+/// Whether a node stops if the `other` node knows a run that its data directory lacks. `has_served` means
+/// since the rollback.
 ///
-/// If a majority was rolled back together and has served since, the other node is the one that cannot continue.
+/// If a majority was rolled back together and has served since, the other node is the one that cannot
+/// continue.
 pub(super) fn older_copy_yields_to(own: QuorumState, has_served: bool, other: QuorumState) -> bool {
     !has_served || own.has_one_voter || other.is_serving
 }

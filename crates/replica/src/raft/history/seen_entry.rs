@@ -1,7 +1,9 @@
-//! The history check of a non-hosting node: each leader must have the last entry that the node has seen committed (R5).
+//! The history check of a non-hosting node: each leader must have the last entry that the node has seen
+//! committed (R5).
 //!
-//! If all hosts of a shard are restored, no other node knows that. So the entry is stored, without an fsync. A stale or missing record
-//! can miss a loss, but cannot invent one. Nothing stops after a loss, because this node has no entries to keep.
+//! If all hosts of a shard are restored, no other node knows that. So the entry is stored, without an fsync.
+//! A stale or missing record can miss a loss, but cannot invent one. Nothing stops after a loss, because this
+//! node has no entries to keep.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -142,8 +144,8 @@ impl SeenEntries {
         if self.consensus.lacks_entry(self.leader.get()?, record).await? && must_exist() {
             self.samples.take();
             identity.store_loss(&format!(
-                "shard {} has lost acknowledged writes up to entry {index}: its nodes were restored from older copies, or lost \
-                 power under everysec",
+                "shard {} has lost acknowledged writes up to entry {index}: its nodes were restored from \
+                 older copies, or lost power under everysec",
                 self.consensus.shard().number()
             ));
         }

@@ -1,6 +1,8 @@
-//! The [summary](crate::identity::position) of one shard's log, including the part that log compaction has removed.
+//! The [summary](crate::identity::position) of one shard's log, including the part that log compaction has
+//! removed.
 //!
-//! The positions of removed entries are in a file beside the snapshots. A node that installs a snapshot takes them from its leader.
+//! The positions of removed entries are in a file beside the snapshots. A node that installs a snapshot takes
+//! them from its leader.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -37,7 +39,8 @@ struct Compacted {
 }
 
 impl LogSummary {
-    /// Reads the stored positions. Those of an earlier cluster are ignored, because a recovery may have cut or emptied the log. Blocks.
+    /// Reads the stored positions. Those of an earlier cluster are ignored, because a recovery may have cut
+    /// or emptied the log. Blocks.
     pub(crate) fn open(log: Log, shard: ShardId, disk: Arc<dyn Disk>, dir: PathBuf, cluster: u64) -> Self {
         let stored = read(&*disk, &dir.join(FILE)).filter(|(owner, _)| *owner == cluster);
         let mut positions = stored.map(|(_, positions)| positions).unwrap_or_default();
@@ -65,7 +68,8 @@ impl LogSummary {
 
         let mut next = purged + 1;
         while let Some(first) = self.position(next).filter(|_| next <= end) {
-            // All nodes must sample the same entries, so a term that began before the log counts from its stored start.
+            // All nodes must sample the same entries, so a term that began before the log counts from its
+            // stored start.
             let stored_start = positions.iter().rev().take_while(|it| it.term == first.term).last();
             let start = stored_start.unwrap_or(&first).index;
             let last = self.end_of_term(first, end);
@@ -78,7 +82,8 @@ impl LogSummary {
         summarize(positions)
     }
 
-    /// The first index at which another log has replaced a committed entry of this one, or collides with any of its entries.
+    /// The first index at which another log has replaced a committed entry of this one, or collides with any
+    /// of its entries.
     ///
     /// A forced recovery may have replaced committed entries of the terms before `forced_term`.
     pub(crate) fn first_conflict(&self, other: &[Position], forced_term: u64) -> Option<u64> {
@@ -100,7 +105,8 @@ impl LogSummary {
         (committed > 0 && !covers(other, &own, committed)).then_some(committed)
     }
 
-    /// Takes the positions of compacted entries from a log with the same history. An upgrade, a repair or a lost file leaves gaps in them.
+    /// Takes the positions of compacted entries from a log with the same history. An upgrade, a repair or a
+    /// lost file leaves gaps in them.
     pub(super) fn complete_from(&self, other: &[Position]) {
         if [Bug::LostSummaryStaysLost, Bug::CompactionForgetsHistory].into_iter().any(is_injected) {
             return;
@@ -144,7 +150,8 @@ impl LogSummary {
         low
     }
 
-    /// Stores the summary of the node whose snapshot up to `last` is about to be installed. After a crash, the next start completes that.
+    /// Stores the summary of the node whose snapshot up to `last` is about to be installed. After a crash,
+    /// the next start completes that.
     pub(crate) async fn expect_snapshot(
         &self,
         last @ (index, term): IndexTerm,

@@ -1,7 +1,8 @@
-//! A snapshot or a repair must not erase committed entries that the summary of the other node does not cover (R5).
+//! A snapshot or a repair must not erase committed entries that the summary of the other node does not cover
+//! (R5).
 //!
-//! Nothing suggests a rollback then, and the cluster may need this node for a majority. So the node keeps a copy of its files, warns, and
-//! continues. If it cannot make the copy, it refuses.
+//! Nothing suggests a rollback then, and the cluster may need this node for a majority. So the node keeps a
+//! copy of its files, warns, and continues. If it cannot make the copy, it refuses.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -20,7 +21,8 @@ use crate::raft::timelines::logged_level;
 use crate::transport::history::{HistoryReport, SINCE_LEVEL};
 use crate::types::{LogId, Vote};
 
-/// A copy blocks the whole node. Each log may need one, so a running node divides this limit by the number of its copies.
+/// A copy blocks the whole node. Each log may need one, so a running node divides this limit by the number of
+/// its copies.
 const BLOCKING_COPY_BYTES_MAX: u64 = 1 << 30;
 
 /// Describes the committed entries that another node could not confirm.
@@ -44,7 +46,8 @@ impl Uncompared {
 
     /// The entries up to this committed one, unless they need not be kept.
     pub(crate) fn up_to(identity: &Identity, shard: ShardId, (index, term): IndexTerm) -> Option<Self> {
-        // A forced recovery has reported its loss itself, and the log of a witness is useless without a snapshot.
+        // A forced recovery has reported its loss itself, and the log of a witness is useless without a
+        // snapshot.
         let is_forced = term < identity.proposal_floor();
         if index == 0 || is_forced || identity.is_witness() || is_injected(Bug::UncomparedLogIsReplaced) {
             return None;
@@ -61,7 +64,8 @@ impl Uncompared {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "{}, so a repair must first copy the data directory: free twice its size on this disk, and start the node again",
+            "{}, so a repair must first copy the data directory: free twice its size on this disk, and start \
+             the node again",
             self.0
         )))
     }

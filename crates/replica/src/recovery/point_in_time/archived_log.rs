@@ -1,7 +1,7 @@
 //! Reads the archived log of one shard, and checks that each file continues the history before it.
 //!
-//! A file's name identifies the position that it follows. Releases up to 0.2.0 recorded none, so their files are only checked for what one
-//! history cannot contain.
+//! A file's name identifies the position that it follows. Releases up to 0.2.0 recorded none, so their files
+//! are only checked for what one history cannot contain.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -44,8 +44,8 @@ impl std::error::Error for OtherHistory {}
 
 fn other_history(kind: io::ErrorKind, name: &Name) -> io::Error {
     let why = format!(
-        "{name} belongs to another history than the state before it: the cluster was reverted to a copy of its volumes, or a copy of \
-         it has used this location"
+        "{name} belongs to another history than the state before it: the cluster was reverted to a copy of \
+         its volumes, or a copy of it has used this location"
     );
     io::Error::new(kind, OtherHistory { why, base: None })
 }
@@ -58,7 +58,8 @@ pub(super) struct ArchivedLog {
     term: u64,
     /// The last batch that was read. A snapshot does not record it.
     batch: Option<BatchId>,
-    /// A file that began within the base backup. Only the digest at its end shows whether it continues that backup.
+    /// A file that began within the base backup. Only the digest at its end shows whether it continues that
+    /// backup.
     unconfirmed: Option<Name>,
 }
 
@@ -70,7 +71,8 @@ impl ArchivedLog {
         Self { archive, shard, term, batch, unconfirmed: None }
     }
 
-    /// Reads the entries from index `next` to the end of a file. An empty result means that the log ends here. `state` may lag behind.
+    /// Reads the entries from index `next` to the end of a file. An empty result means that the log ends
+    /// here. `state` may lag behind.
     ///
     /// # Errors
     /// If there is a gap before later entries, or the file is damaged or belongs to another history.
@@ -107,7 +109,8 @@ impl ArchivedLog {
         }
     }
 
-    /// Whether terms and times allow that a file continues the log. `earlier` are its entries that the replay has already.
+    /// Whether terms and times allow that a file continues the log. `earlier` are its entries that the replay
+    /// has already.
     fn may_continue(
         &self,
         state: &Keyspace,
@@ -125,8 +128,8 @@ impl ArchivedLog {
         !(has_other_term || lowers_term || is_after_state || self.predates_base(state, name, entries))
     }
 
-    /// Whether a file without an identity is older than the base backup that it would continue. The clocks of the leader and of the
-    /// shipping node must agree on that.
+    /// Whether a file without an identity is older than the base backup that it would continue. The clocks of
+    /// the leader and of the shipping node must agree on that.
     fn predates_base(&self, state: &Keyspace, name: &Name, entries: &VecDeque<Entry>) -> bool {
         if self.shard > 0 || self.batch.is_some() || name.ends.is_known() {
             return false;
@@ -140,7 +143,8 @@ impl ArchivedLog {
             && self.archive.backups(|_| true).iter().any(is_base)
     }
 
-    /// Call this between entries. Fails if `state` has reached the end of an unconfirmed file with another digest than that file records.
+    /// Call this between entries. Fails if `state` has reached the end of an unconfirmed file with another
+    /// digest than that file records.
     pub(super) fn confirm(&mut self, state: &Keyspace) -> io::Result<()> {
         let Some(name) = self.unconfirmed.as_ref().filter(|name| name.last == state.index()) else {
             return Ok(());

@@ -1,4 +1,5 @@
-//! Finds mass deletions in the log. A cross-shard transaction counts as one command, located at its commit record.
+//! Finds mass deletions in the log. A cross-shard transaction counts as one command, located at its commit
+//! record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -40,7 +41,8 @@ pub struct MassDeletion {
 impl MassDeletion {
     /// Counts one part of the command, which has changed the number of keys from `before` to `after`.
     fn add_part(&mut self, [before, after]: [usize; 2]) {
-        // Entries of different logs have no order within a millisecond, so an earlier write may have been replayed after the first part.
+        // Entries of different logs have no order within a millisecond, so an earlier write may have been
+        // replayed after the first part.
         let missed = before.saturating_sub(self.after + after);
         self.before += missed;
         self.after = self.after + missed + after - before;
@@ -252,7 +254,8 @@ fn describe(element: &Element<'_>) -> (Option<u64>, String) {
     }
 }
 
-/// The same for a cross-shard transaction. The log has the writes of each participant, not the command that the client sent.
+/// The same for a cross-shard transaction. The log has the writes of each participant, not the command that
+/// the client sent.
 fn describe_steps<'a>(parts: impl Iterator<Item = &'a [u8]>) -> (Option<u64>, String) {
     let (mut user, mut first, mut names) = (None, None, Vec::new());
     for step in parts.flat_map(|mut steps| std::iter::from_fn(move || take_step(&mut steps).ok().flatten())) {

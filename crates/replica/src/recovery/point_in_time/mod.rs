@@ -1,6 +1,8 @@
-//! Point-in-time recovery: rebuilds the state at a given time, or just before a given command, from a data directory or from backups.
+//! Point-in-time recovery: rebuilds the state at a given time, or just before a given command, from a data
+//! directory or from backups.
 //!
-//! After an accident, [`find_mass_deletions()`] lists the mass deletions. Each comes with a [`RecoveryPoint`] to recover to.
+//! After an accident, [`find_mass_deletions()`] lists the mass deletions. Each comes with a [`RecoveryPoint`]
+//! to recover to.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -181,19 +183,30 @@ fn replay_source(
         RecoverySource::Node(dir) => whole(
             replay_dir_with(env, &dir, &open_log_read_only(env, &dir)?, moment, outlining)?,
             format!(
-                "this data directory may contain only part of a cross-shard transaction: use the directory of another node. \
-                 `quorate recover --data-dir {}` names the transaction, and can continue with this directory anyway",
+                "this data directory may contain only part of a cross-shard transaction: use the directory \
+                 of another node. `quorate recover --data-dir {}` names the transaction, and can continue \
+                 with this directory anyway",
                 dir.display()
             ),
         ),
         RecoverySource::Nodes(copies) => whole(
             reach(copies.replay(env, outlining)?, moment)?,
-            "these directories may contain only part of a cross-shard transaction. `quorate recover` can continue with them anyway".to_owned(),
+            "these directories may contain only part of a cross-shard transaction. `quorate recover` can \
+             continue with them anyway"
+                .to_owned(),
         ),
         RecoverySource::Backups(archive) => replay_archive(&Rc::new(archive), moment, note, outlining),
         RecoverySource::File(path) if moment == RecoveryTarget::Newest => {
             let (env, base_count) = (env.clone(), backup::count_bases(env, &path)?);
-            reach(ClusterReplay::of_backup(base_count, move |shard| backup::load_base(&env, &path, shard), None, outlining)?, moment)
+            reach(
+                ClusterReplay::of_backup(
+                    base_count,
+                    move |shard| backup::load_base(&env, &path, shard),
+                    None,
+                    outlining,
+                )?,
+                moment,
+            )
         }
         RecoverySource::File(path) => Err(renamed_backup_error(&path)),
     }
@@ -310,7 +323,8 @@ pub(crate) fn check_rollback(env: &Env, dir: &Path, log: &Log, point: RecoveryPo
         let earliest = Replay::of_log(env, dir, log, shard)?.keyspace().index() + 1;
         if point.entry < earliest {
             return refused(format!(
-                "this data directory cannot be rolled back to before entry {}: its history begins at entry {earliest}. Use a backup",
+                "this data directory cannot be rolled back to before entry {}: its history begins at entry \
+                 {earliest}. Use a backup",
                 point.entry
             ));
         }
@@ -323,8 +337,8 @@ pub(crate) fn check_rollback(env: &Env, dir: &Path, log: &Log, point: RecoveryPo
     let reaches = purged == 0 || covered.any(|index| index >= purged && index < point.entry);
     if !reaches || point.entry <= purged || point.entry > last + 1 {
         return refused(format!(
-            "this data directory cannot be rolled back to before entry {}: its log has the entries {} to {last}, and an earlier \
-             snapshot is needed. The logs of other nodes may reach further back",
+            "this data directory cannot be rolled back to before entry {}: its log has the entries {} to \
+             {last}, and an earlier snapshot is needed. The logs of other nodes may reach further back",
             point.entry,
             purged + 1
         ));
@@ -339,7 +353,8 @@ pub(crate) fn check_rollback(env: &Env, dir: &Path, log: &Log, point: RecoveryPo
     refused(format!("entry {} has no command {}", point.entry, point.command))
 }
 
-/// Like [`check_rollback`], for a node that is to start on the result. It needs a snapshot even if only entry 0 is purged.
+/// Like [`check_rollback`], for a node that is to start on the result. It needs a snapshot even if only entry
+/// 0 is purged.
 pub(crate) fn check_start_after_rollback(
     env: &Env,
     dir: &Path,
@@ -356,7 +371,8 @@ pub(crate) fn check_start_after_rollback(
         return Ok(());
     }
     refused(format!(
-        "this data directory has no snapshot from before entry {}. Use the data directory of another node, or a backup",
+        "this data directory has no snapshot from before entry {}. Use the data directory of another node, \
+         or a backup",
         point.entry
     ))
 }

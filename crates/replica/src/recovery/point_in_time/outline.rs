@@ -1,7 +1,8 @@
 //! Recovery with one log in memory at a time.
 //!
-//! A first pass replays each log alone, and writes its [outline](quorate_keyspace::Keyspace::outline) to a temporary file. The outlines are
-//! replayed together to find a consistent cut. A second pass replays each log up to that cut.
+//! A first pass replays each log alone, and writes its [outline](quorate_keyspace::Keyspace::outline) to a
+//! temporary file. The outlines are replayed together to find a consistent cut. A second pass replays each
+//! log up to that cut.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};

@@ -80,20 +80,23 @@ impl Replay {
         let mut keyspace = Keyspace::new(DATABASES_DEFAULT);
         let all = snapshot_files(env, dir, shard)?;
 
-        // The node may not have purged an entry with a discarded request yet. Only a snapshot has the state after it.
+        // The node may not have purged an entry with a discarded request yet. Only a snapshot has the state
+        // after it.
         let barrier = covered_barrier(env, &snapshot_dir(dir, shard), all.iter().map(|(last, _)| last.0))?;
         let start = state.purged.map(|(purged, _)| purged).max(barrier);
         if start.is_some() || !is_alone {
             let snapshots = snapshots_of(env, dir, log, shard)?;
             let all = all.iter().map(|((index, _), file)| (*index, file));
-            // A snapshot beyond the end of the log replaces the whole log, and the other shards may depend on it.
+            // A snapshot beyond the end of the log replaces the whole log, and the other shards may depend on
+            // it.
             let beyond =
                 all.clone().rfind(|(index, _)| !is_alone && state.last.is_none_or(|(last, _)| *index > last));
             let usable =
                 all.filter(|(index, _)| beyond.is_none() && start.is_some_and(|start| *index >= start));
             let mut loaded = beyond.into_iter().chain(usable).map(|(_, file)| load(snapshots.reader(file)?));
             if let Some(oldest) = loaded.next() {
-                // A running node verifies only its newest snapshot, so an older one may have been damaged for long.
+                // A running node verifies only its newest snapshot, so an older one may have been damaged for
+                // long.
                 keyspace = oldest.or_else(|error| loaded.find_map(Result::ok).ok_or(error))?;
             }
         }
@@ -102,12 +105,13 @@ impl Replay {
         if shard == ShardId(0) { replay.skip_to_generation(log.generation()) } else { Ok(replay) }
     }
 
-    /// Replays log 0 until it has closed the logs before `generation`. Its earlier states are incomplete without those logs (R232).
+    /// Replays log 0 until it has closed the logs before `generation`. Its earlier states are incomplete
+    /// without those logs (R232).
     pub(super) fn skip_to_generation(mut self, generation: u32) -> io::Result<Self> {
         while self.keyspace.log_generation() < generation {
             if self.next(&mut NoHost)?.is_none() {
-                let text = "log 0 ends before the entry that has closed the other logs, so it may lack their keys. Use the data \
-                            directory of another node, or a backup";
+                let text = "log 0 ends before the entry that has closed the other logs, so it may lack their \
+                            keys. Use the data directory of another node, or a backup";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
             self.base_ms = self.keyspace.time_ms();

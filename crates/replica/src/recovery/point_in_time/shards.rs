@@ -1,13 +1,15 @@
-//! Replays the logs of all shards together, so that the replay can stop anywhere without splitting a cross-shard transaction.
+//! Replays the logs of all shards together, so that the replay can stop anywhere without splitting a
+//! cross-shard transaction.
 //!
-//! Entries are ordered by timestamp. Clocks differ and logs end at different times, so an entry also waits for its causal predecessors in
-//! other shards: a commit record waits for all locks, a participant's commit for the commit record, and the removal of the commit record
-//! for all participants. A transaction that still has locks at the end has then either committed, and its coordinator shard knows its
-//! writes, or left no trace.
+//! Entries are ordered by timestamp. Clocks differ and logs end at different times, so an entry also waits
+//! for its causal predecessors in other shards: a commit record waits for all locks, a participant's commit
+//! for the commit record, and the removal of the commit record for all participants. A transaction that still
+//! has locks at the end has then either committed, and its coordinator shard knows its writes, or left no
+//! trace.
 //!
-//! The initial snapshots are from different times. A transaction's timestamp shows what they may contain: none of its locks is later, and
-//! no shard's time is earlier once it has committed there (R30). A log's time can stand still, so a backup also records the last index that
-//! other snapshots may depend on.
+//! The initial snapshots are from different times. A transaction's timestamp shows what they may contain:
+//! none of its locks is later, and no shard's time is earlier once it has committed there (R30). A log's time
+//! can stand still, so a backup also records the last index that other snapshots may depend on.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +42,8 @@ pub(crate) enum ReplayOutcome {
 /// The replays of all shards of a cluster.
 pub(crate) struct ClusterReplay {
     pub(super) replays: Vec<Replay>,
-    /// Shards created after the base backup whose first entries cannot be read. That is an error only if another shard needs them.
+    /// Shards created after the base backup whose first entries cannot be read. That is an error only if
+    /// another shard needs them.
     unreadable_new: BTreeSet<usize>,
     /// Shards without a copy. Their replays are empty, and no entry waits for them (R200).
     pub(super) lost: BTreeSet<u64>,
@@ -122,8 +125,8 @@ impl ClusterReplay {
         self.unreadable_new.iter().try_for_each(|shard| self.replays[*shard].peek(0).map(drop))
     }
 
-    /// Picks the shard whose entry is next, among the entries that `may` accepts by shard and time. Returns `None` if every log has ended
-    /// or waits for a missing entry.
+    /// Picks the shard whose entry is next, among the entries that `may` accepts by shard and time. Returns
+    /// `None` if every log has ended or waits for a missing entry.
     pub(super) fn next_shard(&mut self, may: impl Fn(usize, u64) -> bool) -> io::Result<Option<usize>> {
         let mut next = Vec::new();
         for shard in (0..self.replays.len()).filter(|shard| !self.unreadable_new.contains(shard)) {
@@ -184,7 +187,8 @@ impl ClusterReplay {
         Ok(false)
     }
 
-    /// Whether a participant has yet to take its locks. `steps` is `None` for a shared lock. `is_early` means that the snapshots may already reflect the waiting entry.
+    /// Whether a participant has yet to take its locks. `steps` is `None` for a shared lock. `is_early` means
+    /// that the snapshots may already reflect the waiting entry.
     fn lacks_locks(
         &mut self,
         shard: u64,
@@ -313,8 +317,8 @@ impl ClusterReplay {
         Ok(self.partial_transactions().is_empty())
     }
 
-    /// The transactions that a snapshot may contain in part, while another shard lacks its writes and cannot recover them. Each is returned
-    /// with that shard.
+    /// The transactions that a snapshot may contain in part, while another shard lacks its writes and cannot
+    /// recover them. Each is returned with that shard.
     pub(crate) fn partial_transactions(&self) -> Vec<(TxnId, usize)> {
         let state = |shard: u64| self.replays.get(shard as usize).map(Replay::keyspace);
         let is_past_horizon = |shard: u64| {
@@ -330,9 +334,11 @@ impl ClusterReplay {
                 let is_known = state(coordinator).is_some_and(|there| {
                     there.commit_record(tid).is_some()
                         || coordinator != shard as u64 && there.is_locked_by(tid)
-                        // If a snapshot had its commit, the commit record would exist by now, or this lock would be gone.
+                        // If a snapshot had its commit, the commit record would exist by now, or this lock
+                        // would be gone.
                         || is_past_horizon(coordinator) && is_past_horizon(shard as u64)
-                        // Log 0 commits a shared lock without having one itself. Its snapshot is from before any such commit.
+                        // Log 0 commits a shared lock without having one itself. Its snapshot is from before
+                        // any such commit.
                         || here.shared_since(tid).is_some_and(|ms| self.replays[0].base_ms < ms)
                 });
                 doubts.extend(
@@ -352,7 +358,8 @@ impl ClusterReplay {
         doubts
     }
 
-    /// Whether the coordinator shard has the commit record, but no longer the writes of a participant that is still locked.
+    /// Whether the coordinator shard has the commit record, but no longer the writes of a participant that is
+    /// still locked.
     fn is_settled_early(&self, tid: TxnId, coordinator: u64, shard: usize) -> bool {
         self.replays[coordinator as usize].keyspace.commit_record(tid).is_some()
             && self.participant_writes(tid, coordinator, shard).is_none()
@@ -367,8 +374,8 @@ impl ClusterReplay {
             .map(|(_, steps)| (time_ms, steps.to_vec()))
     }
 
-    /// Commits or aborts every transaction that still has locks, as its coordinator shard decided. `done` receives each participant's key
-    /// count before and after.
+    /// Commits or aborts every transaction that still has locks, as its coordinator shard decided. `done`
+    /// receives each participant's key count before and after.
     pub(crate) fn resolve_locks(&mut self, mut done: impl FnMut(TxnId, usize, [usize; 2])) {
         for shard in 0..self.replays.len() {
             for (tid, coordinator) in self.replays[shard].keyspace.stale_locks(u64::MAX) {
@@ -440,7 +447,8 @@ impl ClusterReplay {
         Ok(replay.keyspace)
     }
 
-    /// The commit time and the writes of the committed transactions that still have locks, by transaction and participant.
+    /// The commit time and the writes of the committed transactions that still have locks, by transaction and
+    /// participant.
     fn real_commits(&self, reopen: &Open, target: RecoveryTarget) -> io::Result<Commits> {
         let locks = self.states().flat_map(|state| state.stale_locks(u64::MAX));
         let has_record = |(tid, coordinator): &(TxnId, u64)| {
@@ -466,13 +474,14 @@ type Commits = BTreeMap<(TxnId, u64), (u64, Vec<u8>)>;
 
 pub(crate) fn merge_error(error: &MergeError) -> io::Error {
     let text = format!(
-        "this is not all of a cluster at one point in time: {error}. Use a complete backup, or the data directory of another node"
+        "this is not all of a cluster at one point in time: {error}. Use a complete backup, or the data \
+         directory of another node"
     );
     io::Error::new(io::ErrorKind::InvalidData, text)
 }
 
-/// Whether the log still has a lock entry of the transaction with this timestamp, or the commit record of its shared locks. Returns `None`
-/// if the log ends too early to tell.
+/// Whether the log still has a lock entry of the transaction with this timestamp, or the commit record of its
+/// shared locks. Returns `None` if the log ends too early to tell.
 fn will_lock(replay: &mut Replay, tid: TxnId, time_ms: u64) -> io::Result<Option<bool>> {
     if replay.keyspace.time_ms() > time_ms {
         return Ok(Some(false));

@@ -1,4 +1,5 @@
-//! Recovery from the data directories of a spread cluster. Each shard comes from the directory with its most recent copy.
+//! Recovery from the data directories of a spread cluster. Each shard comes from the directory with its most
+//! recent copy.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -61,7 +62,8 @@ fn last_entry(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Op
     Ok(last.filter(|(_, index)| *index > 0))
 }
 
-/// Whether two copies have different batches with the same index and term, which only a volume restore causes.
+/// Whether two copies have different batches with the same index and term, which only a volume restore
+/// causes.
 fn have_other_histories(shard: ShardId, one: &StoredCopy, other: &StoredCopy) -> bool {
     let batch = |copy: &StoredCopy, index: u64| {
         BatchId::of(copy.log.read(shard, index..index + 1, READ_BYTES).ok()?.first()?)
@@ -82,7 +84,8 @@ fn check_one_history(shard: ShardId, copies: &[StoredCopy]) -> io::Result<()> {
     for (n, one) in copies.iter().enumerate() {
         if let Some(other) = copies[..n].iter().find(|other| have_other_histories(shard, one, other)) {
             return refused(format!(
-                "{} and {} have different histories of shard {}: give only directories from before a volume restore, or only later ones",
+                "{} and {} have different histories of shard {}: give only directories from before a volume \
+                 restore, or only later ones",
                 other.dir.display(),
                 one.dir.display(),
                 shard.number()
@@ -93,7 +96,8 @@ fn check_one_history(shard: ShardId, copies: &[StoredCopy]) -> io::Result<()> {
 }
 
 impl StoredCopies {
-    /// Inspects the locked data directories of stopped nodes. Those of witnesses are skipped. Blocks, and changes nothing.
+    /// Inspects the locked data directories of stopped nodes. Those of witnesses are skipped. Blocks, and
+    /// changes nothing.
     pub fn find(env: &Env, dirs: &[PathBuf]) -> io::Result<Self> {
         let (mut shards, mut cluster) = (Vec::<Vec<StoredCopy>>::new(), None);
         let mut logs = Vec::new();
@@ -131,8 +135,9 @@ impl StoredCopies {
     pub(super) fn replay(&self, env: &Env, outlining: Outlining<'_>) -> io::Result<ClusterReplay> {
         match self.0.iter().position(Vec::is_empty) {
             Some(shard @ 1..) => refused(format!(
-                "no directory has a copy of shard {shard}: add the directory of a node that hosted it. If all of them are lost, \
-                 `quorate recover --accept-loss --yes --into NEW` continues without its keys"
+                "no directory has a copy of shard {shard}: add the directory of a node that hosted it. If \
+                 all of them are lost, `quorate recover --accept-loss --yes --into NEW` continues without \
+                 its keys"
             )),
             _ => self.replay_survivors(env, outlining),
         }

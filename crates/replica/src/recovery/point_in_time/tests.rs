@@ -1,4 +1,5 @@
-//! Replays three shards with skewed clocks and cross-shard transactions, starting and ending at random points.
+//! Replays three shards with skewed clocks and cross-shard transactions, starting and ending at random
+//! points.
 
 use std::collections::VecDeque;
 use std::io::Cursor;
@@ -143,8 +144,8 @@ fn partial_transactions(state: &Keyspace) -> Vec<u64> {
     (0..100).filter(|n| keys(n) % KEYS != 0).collect()
 }
 
-/// Whether a random recovery target has no partial transaction, and the latest target has everything that was committed before the backup.
-/// Returns `None` if the target is unreachable.
+/// Whether a random recovery target has no partial transaction, and the latest target has everything that was
+/// committed before the backup. Returns `None` if the target is unreachable.
 fn is_atomic(seed: u64, shares_locks: bool) -> Option<bool> {
     let mut random = Random::new(seed);
     let mut draw = |below: usize| (random.next_u64() % below as u64) as usize;
@@ -230,7 +231,8 @@ fn a_snapshot_ahead_of_another_log_is_reported_as_partial() {
 
 #[test]
 fn the_time_of_a_backup_is_restorable_while_a_transaction_takes_its_locks() {
-    // The first transaction is complete. The second has its lock in shard 1, and none yet in its coordinator shard.
+    // The first transaction is complete. The second has its lock in shard 1, and none yet in its coordinator
+    // shard.
     let history = History::new(&mut |_| 0, false);
     let keys_with = |unapplied: usize| {
         let base = |shard: usize| Base {

@@ -1,4 +1,5 @@
-//! Replays everything that a backup location holds, from the oldest base backup on, and finds the intervals that cannot be restored.
+//! Replays everything that a backup location holds, from the oldest base backup on, and finds the intervals
+//! that cannot be restored.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -31,7 +32,8 @@ impl fmt::Display for Gap {
     }
 }
 
-/// Calls `replay` for the oldest readable base backup, and again for the first one after each gap. Returns the last state and the gaps.
+/// Calls `replay` for the oldest readable base backup, and again for the first one after each gap. Returns
+/// the last state and the gaps.
 ///
 /// # Errors
 /// If no base backup is readable.
@@ -80,7 +82,8 @@ pub(super) fn replay_all(
             let fork = OtherHistory::of(&error);
             let mut from_ms = shards.time_ms();
             if let Some(base) = fork.and_then(|fork| fork.base.as_ref()) {
-                // The histories were joined somewhere after the previous base backup. The replay starts again with this one.
+                // The histories were joined somewhere after the previous base backup. The replay starts again
+                // with this one.
                 let previous = backups.iter().find(|other| *other < base);
                 from_ms = previous.and_then(|previous| stamp_ms(&previous.time)).unwrap_or(0);
                 contradicting = Some(base.clone());
@@ -114,7 +117,8 @@ pub struct Verified {
     pub is_unconfirmed: bool,
 }
 
-/// Replays the whole log, and compares the digest with that of each base backup on the way. Blocks, and changes nothing.
+/// Replays the whole log, and compares the digest with that of each base backup on the way. Blocks, and
+/// changes nothing.
 ///
 /// # Errors
 /// If no base backup is readable.
@@ -126,8 +130,8 @@ pub fn verify(archive: Archive) -> io::Result<Verified> {
     faults.extend(unreadable);
 
     let names = archive.backups(|_| true);
-    // `due` maps a shard and an index to the base backups that end there, with their digests. `left` counts each backup's shards that have
-    // not been compared yet.
+    // `due` maps a shard and an index to the base backups that end there, with their digests. `left` counts
+    // each backup's shards that have not been compared yet.
     let (mut due, mut left) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
     for name in &names[..names.len() - 1] {
         let Ok(bases) = archive.bases(name).inspect_err(|error| faults.push(error.to_string())) else {
@@ -146,8 +150,8 @@ pub fn verify(archive: Archive) -> io::Result<Verified> {
                 for (name, there) in due.remove(&(shard, index)).unwrap_or_default() {
                     if there != digest {
                         let why = format!(
-                            "{name} holds another state than the log before it leads to: at entry {index} of shard {shard} the \
-                             digest is {digest:016x}, there {there:016x}"
+                            "{name} holds another state than the log before it leads to: at entry {index} of \
+                             shard {shard} the digest is {digest:016x}, there {there:016x}"
                         );
                         if name > first {
                             return Err(io::Error::other(OtherHistory { why, base: Some(name.clone()) }));

@@ -1,4 +1,5 @@
-//! A repair drops entries because other nodes have them. That holds only if those nodes have the same history (R5).
+//! A repair drops entries because other nodes have them. That holds only if those nodes have the same history
+//! (R5).
 
 use std::io;
 
@@ -78,7 +79,8 @@ impl Client {
         Ok(all)
     }
 
-    /// Checks the peer that has sent a snapshot. If it has no summary, the other peers stand in for it. `None` if it does not respond.
+    /// Checks the peer that has sent a snapshot. If it has no summary, the other peers stand in for it.
+    /// `None` if it does not respond.
     pub(super) async fn check_sender(
         &self,
         peer: &str,

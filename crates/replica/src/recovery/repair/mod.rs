@@ -2,14 +2,16 @@
 //!
 //! The rules follow Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018):
 //!
-//! - A damaged entry is replaced in place by a peer's copy, so that the node forgets nothing. No leader is needed.
-//! - Failing that, the log is cut at the damage, but only while the other nodes certainly have every committed entry (R141). The node is
-//!   then a [recovering voter](crate::raft::recovering_voter).
+//! - A damaged entry is replaced in place by a peer's copy, so that the node forgets nothing. No leader is
+//!   needed.
+//! - Failing that, the log is cut at the damage, but only while the other nodes certainly have every
+//!   committed entry (R141). The node is then a [recovering voter](crate::raft::recovering_voter).
 //! - A lost snapshot is replaced by one that covers at least as much as the node has acknowledged (R142).
 //! - Neither happens if another node has a different history, which `history` checks.
 //!
-//! A node that waits for a good copy serves its own intact data meanwhile, so all nodes can be damaged at once. This file repairs the log.
-//! `snapshots` repairs the snapshots, `peers` talks to the other nodes, and `quarantine` keeps what a repair drops.
+//! A node that waits for a good copy serves its own intact data meanwhile, so all nodes can be damaged at
+//! once. This file repairs the log. `snapshots` repairs the snapshots, `peers` talks to the other nodes, and
+//! `quarantine` keeps what a repair drops.
 
 mod history;
 mod peers;
@@ -48,7 +50,8 @@ pub struct Repair {
 }
 
 impl Repair {
-    /// `join` are bus addresses to try besides the recorded ones. The node listens on `bus` only if it needs its peers.
+    /// `join` are bus addresses to try besides the recorded ones. The node listens on `bus` only if it needs
+    /// its peers.
     #[must_use]
     pub fn new(
         env: &Env,
@@ -67,8 +70,9 @@ impl Repair {
         self.peers.into_listener()
     }
 
-    /// Waits until the log and the snapshots are intact, and returns the open log. A node without peers does not wait: damage that it
-    /// cannot repair alone is then in the report, or fails the loading of the snapshot.
+    /// Waits until the log and the snapshots are intact, and returns the open log. A node without peers does
+    /// not wait: damage that it cannot repair alone is then in the report, or fails the loading of the
+    /// snapshot.
     pub fn open_log(&mut self, options: Options) -> LocalBoxFuture<'_, io::Result<(Log, Recovery)>> {
         Box::pin(async move {
             let (log, recovery) = self.repair_log(options).await?;
@@ -96,7 +100,8 @@ impl Repair {
                 Some(Remedy::Fetch(entry)) => Some(entry),
                 None => None,
             };
-            // Without its vote the node must ask all voters for their terms, and a shortened log may not name them all.
+            // Without its vote the node must ask all voters for their terms, and a shortened log may not name
+            // them all.
             let may_discard = !recovery.vote_lost;
             let attempt = async |peers: &peers::Client| match fetch_entry(peers, entry.as_ref()).await {
                 None if may_discard && others_have_everything(peers, &[]).await => {
@@ -145,7 +150,8 @@ impl Repair {
     }
 }
 
-/// Whether each shard has a node with all its committed entries (R141). All shards share the log, so a cut affects all of them.
+/// Whether each shard has a node with all its committed entries (R141). All shards share the log, so a cut
+/// affects all of them.
 async fn others_have_everything(peers: &peers::Client, excluded: &[String]) -> bool {
     let is_covered = RefCell::new(Vec::new());
     let receive = async |mut download: crate::transport::repair::Download| {

@@ -1,4 +1,5 @@
-//! The cluster bus of a node that is being repaired: it asks its peers for good copies, and serves them its own.
+//! The cluster bus of a node that is being repaired: it asks its peers for good copies, and serves them its
+//! own.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -47,7 +48,8 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Asks one peer after the other, until `receive` accepts a response. Also returns the address of that peer.
+    /// Asks one peer after the other, until `receive` accepts a response. Also returns the address of that
+    /// peer.
     pub(super) async fn first<T>(
         &self,
         request: RepairRequest,
@@ -112,7 +114,8 @@ impl RepairPeers {
         Client { dialer: Dialer { env: self.env.clone(), identity: self.identity.clone(), keyring }, addrs }
     }
 
-    /// Repeats `attempt` until it succeeds, and serves other nodes meanwhile. Returns `None` at once if no peer is known.
+    /// Repeats `attempt` until it succeeds, and serves other nodes meanwhile. Returns `None` at once if no
+    /// peer is known.
     pub(super) async fn wait_for<T>(
         &mut self,
         damage: &impl Display,
@@ -136,7 +139,8 @@ impl RepairPeers {
                 if warned.elapsed() >= WARN_INTERVAL {
                     warned = Instant::now();
                     tracing::warn!(
-                        "no node has provided a good copy yet: {damage}. Start the other nodes. {REPLACE_NODE_ADVICE}"
+                        "no node has provided a good copy yet: {damage}. Start the other nodes. \
+                         {REPLACE_NODE_ADVICE}"
                     );
                 }
                 clock::sleep(RETRY_INTERVAL).await;

@@ -1,5 +1,5 @@
-//! The directory `quarantine`, which keeps the segments that the last cut of the log has dropped, the snapshot that was replaced last,
-//! and the last diverged state of each shard.
+//! The directory `quarantine`, which keeps the segments that the last cut of the log has dropped, the
+//! snapshot that was replaced last, and the last diverged state of each shard.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,8 @@ pub(super) fn move_snapshot(disk: &dyn Disk, data_dir: &Path, file: &Path) -> io
     disk.run(vec![Op::Rename { from: file.to_path_buf(), to }, Op::SyncDir { path: dir.to_path_buf() }])
 }
 
-/// Moves the newest snapshot of a replica that diverged at `index` into the quarantine, where other repairs leave it alone. Blocks.
+/// Moves the newest snapshot of a replica that diverged at `index` into the quarantine, where other repairs
+/// leave it alone. Blocks.
 pub(super) fn keep_diverged(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -49,8 +50,9 @@ pub(super) fn keep_diverged(
     disk.run([Op::Rename { from: file.to_path_buf(), to }].into_iter().chain(synced).collect())
 }
 
-/// Durably copies the segments from which a cut at the segment `damaged` drops entries. They cannot be moved, because they are the evidence
-/// of the damage until the cut is durable. Fails unless `reserve` bytes stay free. Blocks.
+/// Durably copies the segments from which a cut at the segment `damaged` drops entries. They cannot be moved,
+/// because they are the evidence of the damage until the cut is durable. Fails unless `reserve` bytes stay
+/// free. Blocks.
 pub(super) async fn keep_cut_segments(
     disk: &dyn Disk,
     data_dir: &Path,

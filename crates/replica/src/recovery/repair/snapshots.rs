@@ -40,7 +40,8 @@ fn damage_in(env: &Env, file: &SnapshotFile) -> io::Result<Option<io::Error>> {
     }
 }
 
-/// The damage in a shard's snapshots before entry `end` that a node cannot repair from an older snapshot and its own log. Blocks.
+/// The damage in a shard's snapshots before entry `end` that a node cannot repair from an older snapshot and
+/// its own log. Blocks.
 pub(in crate::recovery) fn damage_that_needs_a_peer(
     env: &Env,
     dir: &Path,
@@ -62,7 +63,8 @@ pub(in crate::recovery) fn damage_that_needs_a_peer(
     Ok(damage.filter(|_| needed.is_some()))
 }
 
-/// Makes a shard's log continue from a snapshot that ends at `last`. Entries that contradict the snapshot were never committed.
+/// Makes a shard's log continue from a snapshot that ends at `last`. Entries that contradict the snapshot
+/// were never committed.
 async fn align_log(log: &Log, shard: ShardId, last: IndexTerm) -> io::Result<()> {
     let is_purged = log.state(shard).purged.is_some_and(|(purged, _)| purged > last.0);
     if is_purged || log.term_of(shard, last.0) == Some(last.1) {
@@ -73,7 +75,8 @@ async fn align_log(log: &Log, shard: ShardId, last: IndexTerm) -> io::Result<()>
 }
 
 impl Repair {
-    /// Ensures that a shard's newest snapshot is intact and that the log continues from it. `was_cut`: a repair has shortened the log.
+    /// Ensures that a shard's newest snapshot is intact and that the log continues from it. `was_cut`: a
+    /// repair has shortened the log.
     pub(super) async fn repair_snapshots(
         &mut self,
         log: &Log,
@@ -161,7 +164,8 @@ impl Repair {
         Ok(())
     }
 
-    /// If a snapshot up to `last` replaces the log: keeps entries that no peer has confirmed, and takes the peer's summary.
+    /// If a snapshot up to `last` replaces the log: keeps entries that no peer has confirmed, and takes the
+    /// peer's summary.
     async fn replace_history(
         &self,
         log: &Log,

@@ -56,7 +56,8 @@ impl<'a> History<'a> {
             let last = log.state(SHARD).last;
             history.entries.retain(|entry| last.is_some_and(|(last, _)| entry.index <= last));
         }
-        // The node may have ended before it purged an entry with a discarded request, which must not run here either.
+        // The node may have ended before it purged an entry with a discarded request, which must not run here
+        // either.
         let covered = history.snapshots.iter().map(|(last, _)| last.0);
         if let Some(barrier) = covered_barrier(env, &snapshot_dir(dir, SHARD), covered)? {
             history.entries.retain(|entry| entry.index != barrier);
@@ -72,8 +73,8 @@ impl<'a> History<'a> {
             .chain(self.snapshots.iter().map(|(last, _)| *last))
     }
 
-    /// Writes the lost-writes file for the entries after `kept`, unless an earlier attempt has. Returns false if they certainly contain
-    /// no write of a client.
+    /// Writes the lost-writes file for the entries after `kept`, unless an earlier attempt has. Returns false
+    /// if they certainly contain no write of a client.
     pub(in crate::recovery) fn save_after(&self, kept: u64, copy: &DroppedData<'_>) -> io::Result<bool> {
         let last = self.positions().map(|(index, _)| index).max().unwrap_or(0);
         if last <= kept {
@@ -142,7 +143,8 @@ impl<'a> History<'a> {
         Ok(sequences)
     }
 
-    /// In an active-active region: the last entry, from that of `state` on, whose writes all other regions have confirmed.
+    /// In an active-active region: the last entry, from that of `state` on, whose writes all other regions
+    /// have confirmed.
     fn last_in_other_regions(&self, mut state: Keyspace) -> io::Result<u64> {
         let (mut last, mut waiting, identity) =
             (state.index(), VecDeque::new(), state.regions().map(Regions::identity));

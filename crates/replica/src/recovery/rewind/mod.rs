@@ -1,7 +1,7 @@
 //! Rewinds the data directory of a fenced node to the last entry that it shares with a later timeline (R160).
 //!
-//! The writes after that entry are lost. They are saved first, as commands for `quorate replay` and as a [copy](crate::dropped) of the
-//! files (R196). Every step can be repeated after a crash.
+//! The writes after that entry are lost. They are saved first, as commands for `quorate replay` and as a
+//! [copy](crate::dropped) of the files (R196). Every step can be repeated after a crash.
 //!
 //! `lost_writes` finds the effects of the lost entries, and `command_file` writes them.
 
@@ -81,7 +81,8 @@ fn save_lost_writes<'a>(
         later.term
     );
     let copy = DroppedData::of(env, dir, origin, later.number())?;
-    // Without a common term, the log either begins after the timeline's start or ends before all that the timeline remembers.
+    // Without a common term, the log either begins after the timeline's start or ends before all that the
+    // timeline remembers.
     let drops_writes = match common.or((terms.first() > later.ancestry.first()).then_some(0)) {
         Some(kept) => history.save_after(kept, &copy)?,
         None => true,
@@ -113,15 +114,17 @@ async fn drop_lost_entries(env: &Env, identity: &Arc<Identity>, later: &Timeline
         }
         // The node would forget what it has acknowledged in the other logs.
         _ if shard_count(&log) > 1 => Err(io::Error::other(format!(
-            "the logs in {} cannot be rewound to the later timeline. Keep the directory for `quorate restore`, remove this node (QUORATE \
-             NODE REMOVE), and start it with --join on an empty directory",
+            "the logs in {} cannot be rewound to the later timeline. Keep the directory for `quorate \
+             restore`, remove this node (QUORATE NODE REMOVE), and start it with --join on an empty \
+             directory",
             dir.display()
         ))),
         _ => start_empty(env, dir, &copy).await,
     }
 }
 
-/// Closes a log in which log 0 has acknowledged nothing on the later timeline. Any other log keeps its loss suspicion.
+/// Closes a log in which log 0 has acknowledged nothing on the later timeline. Any other log keeps its loss
+/// suspicion.
 async fn close_rewound(log: &Log) -> io::Result<()> {
     match shard_count(log) > 1 {
         true => durable(|done| log.close_clean(done)).await,

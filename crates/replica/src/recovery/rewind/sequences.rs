@@ -1,5 +1,5 @@
-//! Finds the batches that apply has skipped (R15), in a log whose state is unknown. A gateway node sends those again, so the log has their
-//! commands twice.
+//! Finds the batches that apply has skipped (R15), in a log whose state is unknown. A gateway node sends
+//! those again, so the log has their commands twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 

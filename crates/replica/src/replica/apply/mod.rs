@@ -32,7 +32,8 @@ use crate::write::command_buffer;
 use crate::write::outbox::{Batch, Item, Outbox};
 use crate::write::parked::{ParkedItem, ParkedPipeline, Rerouted, payload_of};
 
-/// Parses the header of a batch. A damaged header yields the default, because apply handles damage identically on every replica.
+/// Parses the header of a batch. A damaged header yields the default, because apply handles damage
+/// identically on every replica.
 ///
 /// # Errors
 /// If the entry needs a newer version. The node stops before the entry, and a newer binary can resume there.
@@ -59,7 +60,8 @@ pub(super) fn report_user_changes(options: &Options, keyspace: &Keyspace, seen: 
     }
 }
 
-/// The [`Host`] for apply on this node. If this node is the batch's gateway, it routes replies to the waiting clients, in order.
+/// The [`Host`] for apply on this node. If this node is the batch's gateway, it routes replies to the waiting
+/// clients, in order.
 pub(super) struct GatewayHost<'a> {
     outbox: &'a mut Outbox,
     blocked: &'a mut BlockedClientTable,
@@ -431,7 +433,8 @@ impl Inner {
         } else {
             self.keyspace.exclusive().apply_with(entry.index, entry.term, &bytes, &mut host, workers)
         };
-        // DEBUG SLEEP pauses after the entry, and counts as running until then. But replies for non-hosting nodes leave before that.
+        // DEBUG SLEEP pauses after the entry, and counts as running until then. But replies for non-hosting
+        // nodes leave before that.
         match host.pause_stage.filter(|_| host.pause_ms > 0 && !self.hosting.is_on) {
             Some(stage) => self.progress.enter(stage),
             None => self.progress.end_entry(),
@@ -449,7 +452,8 @@ impl Inner {
         }
         self.changesets.follow(self.keyspace.exclusive());
         self.conflict_archive.follow(self.keyspace.exclusive());
-        // Update ACL permissions first. Messages of this entry, and those that waited for it, must not reach users who lost access in it.
+        // Update ACL permissions first. Messages of this entry, and those that waited for it, must not reach
+        // users who lost access in it.
         if !is_injected(Bug::MessageBeforeAclChange) {
             report_user_changes(&self.options, &self.keyspace, &mut self.users_seen);
         }
@@ -482,7 +486,8 @@ impl Inner {
         Ok(AfterApply { pause, parked })
     }
 
-    /// Publishes that an entry begins. Returns whether its requests must run serially, so that a crash can be traced to one of them.
+    /// Publishes that an entry begins. Returns whether its requests must run serially, so that a crash can be
+    /// traced to one of them.
     fn begin_progress(&mut self, index: u64, seed: u64, payload: &Bytes) -> bool {
         self.keyspace.exclusive().observe_requests(|| self.progress.clone());
         let users = self.keyspace.users().clone();
@@ -513,7 +518,8 @@ impl Inner {
         Ok(left)
     }
 
-    /// Parks or reroutes the commands that did not run, and resubmits the parked commands whose locks were released.
+    /// Parks or reroutes the commands that did not run, and resubmits the parked commands whose locks were
+    /// released.
     fn park_or_resubmit(&mut self, new: Vec<ParkedPipeline>) {
         for run in new {
             if run.is_rerouted { self.reroute(run) } else { self.parked.put(run) }

@@ -1,7 +1,8 @@
-//! The reads of a non-hosting node. The leader executes them behind a read index, so they cost one round trip and no log entry (R135).
+//! The reads of a non-hosting node. The leader executes them behind a read index, so they cost one round trip
+//! and no log entry (R135).
 //!
-//! The leader answers a prefix of each request. It stops at a read that meets a lock, needs other shards or a later log time, or has a large
-//! reply. The non-hosting node sends the rest through the log.
+//! The leader answers a prefix of each request. It stops at a read that meets a lock, needs other shards or a
+//! later log time, or has a large reply. The non-hosting node sends the rest through the log.
 
 use bytes::Bytes;
 use quorate_inject::{Bug, is_injected};
@@ -101,7 +102,8 @@ impl Forwarded<'_> {
 }
 
 impl Inner {
-    /// Whether this node sends its reads to the leader. Client-side caching needs replies in order with the invalidations (R136).
+    /// Whether this node sends its reads to the leader. Client-side caching needs replies in order with the
+    /// invalidations (R136).
     pub(in crate::replica) fn forwards_reads(&self) -> bool {
         self.non_hosting.is_some()
             && self.keyspace.level().scales_out
@@ -117,10 +119,12 @@ impl Replica {
         inner.non_hosting.is_some() && !inner.forwards_reads()
     }
 
-    /// Sends the oldest batch of reads to the leader, unless it is in flight. Two batches could overtake each other.
+    /// Sends the oldest batch of reads to the leader, unless it is in flight. Two batches could overtake each
+    /// other.
     pub(in crate::replica) fn forward_reads(&self, inner: &mut Inner) {
         let Some((number, batch)) = inner.reads.start_oldest(inner.keyspace.index()) else { return };
-        // Below cluster version 9, a script or a transaction goes through the log, and takes the later reads of its client along.
+        // Below cluster version 9, a script or a transaction goes through the log, and takes the later reads
+        // of its client along.
         let (mut callers, mut elements) = (Vec::new(), ForwardedElements::new());
         for item in &batch.items {
             match item {
@@ -149,7 +153,8 @@ impl Replica {
         });
     }
 
-    /// Waits until this node has applied a read index, and returns the leader's time. Returns `None` without a quorum.
+    /// Waits until this node has applied a read index, and returns the leader's time. Returns `None` without
+    /// a quorum.
     pub(super) async fn until_read_index(&self) -> Option<u64> {
         let (sender, is_current) = oneshot::channel();
         self.after_read_index(0, Box::new(move |now_ms| _ = sender.send(now_ms)));

@@ -1,5 +1,5 @@
-//! What a replica does for non-hosting nodes. Every replica retains their recent replies, because it may become the next leader. The leader
-//! streams replies and events to them (R42, R43).
+//! What a replica does for non-hosting nodes. Every replica retains their recent replies, because it may
+//! become the next leader. The leader streams replies and events to them (R42, R43).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -24,13 +24,15 @@ use crate::transport::Pipe;
 use crate::types::{NodeId, Role, StoredMembership};
 use crate::write::outbox::IN_FLIGHT_MAX;
 
-/// Limits on the replies retained per non-hosting node. Commands whose replies it misses beyond that fail with UNKNOWN.
+/// Limits on the replies retained per non-hosting node. Commands whose replies it misses beyond that fail
+/// with UNKNOWN.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 const KEPT_TTL: Duration = Duration::from_secs(30);
-/// The minimum interval between progress updates that carry nothing else, for a node that waits for them to pass a read index.
+/// The minimum interval between progress updates that carry nothing else, for a node that waits for them to
+/// pass a read index.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(2);
-/// The same for a node that forwards its reads, and wakes blocked clients by them. It is multiplied by the number of subscribers, so that
-/// a leader sends no more updates as the cluster grows.
+/// The same for a node that forwards its reads, and wakes blocked clients by them. It is multiplied by the
+/// number of subscribers, so that a leader sends no more updates as the cluster grows.
 const IDLE_PROGRESS_INTERVAL: Duration = Duration::from_millis(5);
 /// A subscriber with more unread messages is disconnected when memory is short.
 const UNREAD_MAX: usize = 16;
@@ -63,7 +65,8 @@ struct Subscription {
     remote_requests: Rc<RemoteRequests>,
     unsent: Vec<u8>,
     tracks: bool,
-    /// The node has asked about the keys of a blocked cross-shard command. It asks again whenever the shard makes progress.
+    /// The node has asked about the keys of a blocked cross-shard command. It asks again whenever the shard
+    /// makes progress.
     has_blocked_clients: bool,
     /// The last applied index that was reported to the node, and when.
     reported: (u64, Instant),
@@ -86,7 +89,8 @@ impl Subscription {
         self.unsent.extend_from_slice(&encode(message));
     }
 
-    /// When the next progress update is due. `None` if there is no progress, or if the node can wait for the next heartbeat.
+    /// When the next progress update is due. `None` if there is no progress, or if the node can wait for the
+    /// next heartbeat.
     fn progress_due(&self, state: &Keyspace, subscribers: usize) -> Option<Instant> {
         let interval = match self.tracks || !state.level().scales_out {
             true => Some(PROGRESS_INTERVAL),
@@ -102,8 +106,8 @@ impl Hosting {
         Self { is_on, kept, subscriptions, memory, heartbeats: pulses, figures }
     }
 
-    /// Whether replies for node `id` must be recorded, because it may be non-hosting when it would apply the next entry. A learner may be
-    /// about to leave, or may just have joined.
+    /// Whether replies for node `id` must be recorded, because it may be non-hosting when it would apply the
+    /// next entry. A learner may be about to leave, or may just have joined.
     pub(in crate::replica) fn records_for(&self, id: NodeId, me: NodeId, members: &StoredMembership) -> bool {
         let members = members.membership();
         let stays = || {
@@ -347,8 +351,8 @@ impl Replica {
         }
     }
 
-    /// Accepts a subscription and sends what the node has missed. Does nothing unless this node leads and has applied everything that an
-    /// earlier leader may have reported.
+    /// Accepts a subscription and sends what the node has missed. Does nothing unless this node leads and has
+    /// applied everything that an earlier leader may have reported.
     fn accept_subscription(&self, non_hosting: NodeId, mut subscription: Subscription) {
         let view = self.consensus().view();
         let inner = &mut *self.shared.inner.borrow_mut();

@@ -1,5 +1,5 @@
-//! The messages between a non-hosting node and the shard's leader. One message from the leader holds any number of [`ToNonHost`] items,
-//! which take effect together.
+//! The messages between a non-hosting node and the shard's leader. One message from the leader holds any
+//! number of [`ToNonHost`] items, which take effect together.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ use crate::raft::consensus::RaftView;
 pub(super) enum ToHost {
     /// The first message. The node has seen everything up to this index.
     Subscribe(u64),
-    /// A keepalive. It says whether the node has clients with client-side caching, and which snapshots it is downloading.
+    /// A keepalive. It says whether the node has clients with client-side caching, and which snapshots it is
+    /// downloading.
     Keepalive {
         tracks: bool,
         pins: Vec<u64>,
@@ -52,7 +53,8 @@ pub(super) enum ToNonHost {
     Tracks,
     /// Everything up to this position has been sent.
     Progress(Position),
-    /// The heartbeat. `has_leftovers` means that blocked commands or commit records of the node's earlier runs remain.
+    /// The heartbeat. `has_leftovers` means that blocked commands or commit records of the node's earlier
+    /// runs remain.
     Heartbeat {
         view: RaftView,
         figures: ShardSize,

@@ -1,7 +1,8 @@
 //! Non-hosting nodes: how a node serves clients for a shard of which it has no copy.
 //!
 //! It forwards its batches to the leader like any gateway node. The replicas record the replies that apply
-//! produces for its clients, and the leader streams them back. So each batch executes once, and a failover is only a pause.
+//! produces for its clients, and the leader streams them back. So each batch executes once, and a failover is
+//! only a pause.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -42,8 +43,8 @@ pub(super) use hosting::Hosting;
 pub use messages::ShardSize;
 pub(super) use recorded_replies::RecordingHost;
 
-/// The state of a non-hosting replica. While it exists, sessions see a metadata-only keyspace at the position that the leader last
-/// reported.
+/// The state of a non-hosting replica. While it exists, sessions see a metadata-only keyspace at the position
+/// that the leader last reported.
 pub(super) struct NonHosting {
     /// The state of this node's own log. It is metadata-only until the node receives a copy and catches up.
     own: Keyspace,
@@ -71,7 +72,8 @@ impl Drop for NonHosting {
 }
 
 impl Replica {
-    /// Whether this node has no copy of the shard. Its keyspace then has the settings and the position, but no keys.
+    /// Whether this node has no copy of the shard. Its keyspace then has the settings and the position, but
+    /// no keys.
     #[must_use]
     pub fn is_non_hosting(&self) -> bool {
         self.shared.inner.borrow().non_hosting.is_some()
@@ -97,7 +99,8 @@ impl Replica {
         }
     }
 
-    /// The number of keys in a database that have a member with a TTL. Below cluster version 7, a non-hosting node reports 0.
+    /// The number of keys in a database that have a member with a TTL. Below cluster version 7, a non-hosting
+    /// node reports 0.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "the figure is for INFO")]
     pub fn keys_with_expiring_members(&self, db: usize) -> usize {
@@ -149,8 +152,8 @@ impl Replica {
         self.set_target(Target::default());
     }
 
-    /// Applies an entry of the local log, whose replies the clients get from the leader. Returns the entry unapplied once the node hosts
-    /// the shard again.
+    /// Applies an entry of the local log, whose replies the clients get from the leader. Returns the entry
+    /// unapplied once the node hosts the shard again.
     pub(super) fn apply_as_non_hosting(&self, entry: CommittedEntry) -> io::Result<Option<CommittedEntry>> {
         self.host_if_caught_up()?;
         let mut inner = self.shared.inner.borrow_mut();
@@ -215,8 +218,8 @@ impl Replica {
 }
 
 impl Inner {
-    /// Resynchronizes after entries were skipped, given this node's last applied batch and its commands that are still blocked. The replies
-    /// of all other skipped commands are lost (R14).
+    /// Resynchronizes after entries were skipped, given this node's last applied batch and its commands that
+    /// are still blocked. The replies of all other skipped commands are lost (R14).
     pub(super) fn reconcile(&mut self, last: Option<GatewayCursor>, waiters: &[BlockedId]) {
         last.into_iter().for_each(|last| self.fail_lost_replies(last));
         for (batch, failure) in self.outbox.restart_after_gap(last.unwrap_or_default()) {
@@ -231,7 +234,8 @@ impl Inner {
         }
     }
 
-    /// Resets what depends on the old keyspace. The new one has its own change counts, and locks may have been released.
+    /// Resets what depends on the old keyspace. The new one has its own change counts, and locks may have
+    /// been released.
     pub(super) fn reset_for_new_keyspace(&mut self) {
         self.forget_full_digests();
         for run in self.parked.take_all() {

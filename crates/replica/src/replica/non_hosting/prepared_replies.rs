@@ -1,5 +1,5 @@
-//! The recorded replies of commands that ran under a shared lock. Their gateway node still has the commands, so only the replies and the
-//! durations are sent.
+//! The recorded replies of commands that ran under a shared lock. Their gateway node still has the commands,
+//! so only the replies and the durations are sent.
 
 use std::cell::{Cell, RefCell};
 
@@ -20,7 +20,8 @@ pub(super) struct PreparedReplies {
     pub(super) tid: TxnId,
     /// The replies, in a protocol-neutral encoding.
     bytes: Vec<u8>,
-    /// The length of each reply, and the duration of its command in nanoseconds. A rejected command has no duration.
+    /// The length of each reply, and the duration of its command in nanoseconds. A rejected command has no
+    /// duration.
     replies: Vec<(usize, Option<u64>)>,
     /// The position, user, reason and object of each ACL denial.
     denials: Vec<(usize, Vec<u8>, Reason, Vec<u8>)>,

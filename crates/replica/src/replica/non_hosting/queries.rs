@@ -16,8 +16,8 @@ use crate::codec::{decode, encode};
 use crate::replica::Replica;
 use crate::write::outbox::Failure;
 
-/// Defines each query as a method of [`Replica`], which a non-hosting node forwards to the leader. The order is part of the wire format, so
-/// add new queries at the end.
+/// Defines each query as a method of [`Replica`], which a non-hosting node forwards to the leader. The order
+/// is part of the wire format, so add new queries at the end.
 macro_rules! queries {
     ($($(#[$doc:meta])* $variant:ident: fn $name:ident($state:ident $(, $arg:ident: $kind:ty)*) -> $answer:ty $body:block)*) => {
         #[derive(Serialize, Deserialize)]
@@ -67,7 +67,8 @@ queries! {
         }
     }
 
-    /// On a transaction's coordinator shard: its commit time, and the writes of a participant that has not confirmed them.
+    /// On a transaction's coordinator shard: its commit time, and the writes of a participant that has not
+    /// confirmed them.
     PartOf: fn part_of(state, tid: TxnId, shard: u64) -> Option<(u64, Vec<u8>)> {
         let (time_ms, parts) = state.commit_record(tid)?;
         parts.into_iter().find(|(number, _)| *number == shard).map(|(_, steps)| (time_ms, steps.to_vec()))
@@ -88,8 +89,8 @@ queries! {
         state.remote_read(&wanted).map(Bytes::from)
     }
 
-    /// Executes a read on the keys that this shard owns. Returns the slot map and the reply in RESP2, or `None` if the read needs a later
-    /// entry.
+    /// Executes a read on the keys that this shard owns. Returns the slot map and the reply in RESP2, or
+    /// `None` if the read needs a later entry.
     ReadOwn: fn read_own(state, user: u64, db: usize, args: Vec<Vec<u8>>, now_ms: u64, seed: u64) -> Option<(String, Bytes)> {
         let (mut bytes, args) = (Vec::new(), args.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let reply = &mut Reply::new(&mut bytes, Protocol::Resp2);
@@ -105,7 +106,8 @@ queries! {
         weights
     }
 
-    /// The number and the payload of the last unfinished job with this name. This and the following queries need cluster version 7.
+    /// The number and the payload of the last unfinished job with this name. This and the following queries
+    /// need cluster version 7.
     LastJob: fn last_job(state, db: usize, queue: Vec<u8>, name: Vec<u8>) -> Option<(u64, Vec<u8>)> {
         state.last_job(db, &queue, &name).map(|(number, text)| (number, text.to_vec()))
     }
@@ -120,7 +122,8 @@ queries! {
         state.stale_locks(u64::MAX)
     }
 
-    /// A remote read that leaves out the values above a size, and lists their keys. It needs cluster version 9.
+    /// A remote read that leaves out the values above a size, and lists their keys. It needs cluster
+    /// version 9.
     ReadSmall: fn read_small(state, wanted: RemoteRead, value_bytes_max: usize, time_ms: u64) -> Option<SmallValues> {
         let (snapshot, large) = state.remote_read_of_small(wanted, value_bytes_max, time_ms)?;
         Some((snapshot.into(), large))
@@ -192,7 +195,8 @@ impl Replica {
         self.with_keyspace_on_executor(|state| (!state.is_metadata_only()).then(|| query.answer(state))).await
     }
 
-    /// Counts reads of a cross-shard request for LRU and LFU. A non-hosting node tells the leader, and does not repeat a lost message.
+    /// Counts reads of a cross-shard request for LRU and LFU. A non-hosting node tells the leader, and does
+    /// not repeat a lost message.
     pub fn record_accesses(&self, keys: Vec<(usize, Vec<u8>)>) {
         let inner = self.shared.inner.borrow();
         let Some(non_hosting) = &inner.non_hosting else { return inner.keyspace.record_accesses(&keys) };

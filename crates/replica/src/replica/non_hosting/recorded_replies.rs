@@ -23,8 +23,8 @@ const REPLIES_BYTES_MAX: usize = 256 << 20;
 /// Small replies always fit, because cross-shard transactions depend on them.
 const ROOM_MIN: usize = 1 << 10;
 const TOO_LARGE: CommandError = CommandError::fixed(
-    "ERR replies of more than 256 MB at once are not sent to a node that does not hold their shard: ask for less, or at a node that \
-     QUORATE SHARDS names. What the command has written stays",
+    "ERR replies of more than 256 MB at once are not sent to a node that does not hold their shard: ask for \
+     less, or at a node that QUORATE SHARDS names. What the command has written stays",
 );
 /// The number of arguments, and of bytes per argument, that are recorded for statistics.
 const SHOWN: (usize, usize) = (64, 256);
@@ -265,8 +265,8 @@ impl Recording {
             .any(|call| matches!(call, Call::Reply(_, written) if written.notes.len() >= NOTES_MAX))
     }
 
-    /// Replays the calls into `host`. `batch` is the batch as this node sent it, if its clients still wait. `prepared` has the
-    /// commands of this node's shared locks.
+    /// Replays the calls into `host`. `batch` is the batch as this node sent it, if its clients still wait.
+    /// `prepared` has the commands of this node's shared locks.
     pub(super) fn replay(
         &self,
         host: &mut dyn Host,

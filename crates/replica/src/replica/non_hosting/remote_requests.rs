@@ -1,4 +1,5 @@
-//! Slow requests that the leader serves for a non-hosting node: snapshots and log entries for a backup, and the full digest.
+//! Slow requests that the leader serves for a non-hosting node: snapshots and log entries for a backup, and
+//! the full digest.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

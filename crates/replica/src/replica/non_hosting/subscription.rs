@@ -1,4 +1,5 @@
-//! The subscription of a non-hosting node: finds the shard's leader and processes its stream of replies and events.
+//! The subscription of a non-hosting node: finds the shard's leader and processes its stream of replies and
+//! events.
 
 use std::cell::Cell;
 use std::io;
@@ -102,7 +103,8 @@ impl Replica {
         }
         self.shared.inner.borrow_mut().send_keepalive();
         while let Some(message) = rx.recv().await {
-            // The local log always lags the leader's stream a little. Pause the stream so that the log can catch up.
+            // The local log always lags the leader's stream a little. Pause the stream so that the log can
+            // catch up.
             if self
                 .shared
                 .inner
@@ -260,7 +262,8 @@ impl Replica {
         }
     }
 
-    /// Sends a request to the leader, retrying for up to `limit`. Returns `None` if this node hosts the shard.
+    /// Sends a request to the leader, retrying for up to `limit`. Returns `None` if this node hosts the
+    /// shard.
     pub(super) async fn request_from_leader<T: DeserializeOwned>(
         &self,
         limit: Duration,

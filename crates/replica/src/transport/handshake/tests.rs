@@ -1,4 +1,5 @@
-//! Tests of valid, wrong, reflected, replayed, modified and truncated handshakes, and of other protocol versions.
+//! Tests of valid, wrong, reflected, replayed, modified and truncated handshakes, and of other protocol
+//! versions.
 
 use tokio::io::{AsyncReadExt, DuplexStream};
 

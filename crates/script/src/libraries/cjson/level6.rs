@@ -1,5 +1,5 @@
-//! The settings functions of `cjson` below cluster version 7. Their behavior must not change, because replicas that run different releases
-//! must agree.
+//! The settings functions of `cjson` below cluster version 7. Their behavior must not change, because
+//! replicas that run different releases must agree.
 
 use std::rc::Rc;
 

@@ -10,8 +10,8 @@ pub(super) enum NoNumber {
     OtherToken,
 }
 
-/// The number that `text` begins with, and its length in bytes. `is_lenient` admits what JSON forbids and C's `strtod` reads: a plus
-/// sign, leading zeros, hexadecimal digits, infinity and NaN.
+/// The number that `text` begins with, and its length in bytes. `is_lenient` admits what JSON forbids and C's
+/// `strtod` reads: a plus sign, leading zeros, hexadecimal digits, infinity and NaN.
 pub(super) fn read(text: &[u8], is_lenient: bool) -> Result<(f64, usize), NoNumber> {
     let unsigned = text.strip_prefix(b"-").unwrap_or(text);
     let is_forbidden = text.starts_with(b"+")
@@ -55,7 +55,8 @@ fn magnitude(text: &[u8]) -> Option<(f64, usize)> {
     Some((str::from_utf8(&text[..len]).ok()?.parse().ok()?, len))
 }
 
-/// The length of the digits that `text` begins with, including a point and an exponent. `None` without a digit.
+/// The length of the digits that `text` begins with, including a point and an exponent. `None` without a
+/// digit.
 fn digits_len(text: &[u8], is_digit: fn(&u8) -> bool, exponent: u8) -> Option<usize> {
     let run = |from: usize, is_digit: fn(&u8) -> bool| {
         text.iter().skip(from).take_while(|byte| is_digit(byte)).count()

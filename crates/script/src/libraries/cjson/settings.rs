@@ -11,7 +11,8 @@ use crate::{
     libraries::{number_arg, string_arg},
 };
 
-/// The maximum nesting depth. A script can lower it. A higher setting has no effect, because deeper nesting would overflow the stack.
+/// The maximum nesting depth. A script can lower it. A higher setting has no effect, because deeper nesting
+/// would overflow the stack.
 pub(super) const DEPTH_MAX: usize = 1000;
 
 /// The highest value of an integer setting.
@@ -36,7 +37,8 @@ pub(super) struct Settings {
     pub(super) precision: usize,
     /// Sparse tables become objects instead of errors.
     pub(super) convert_sparse: bool,
-    /// A table is sparse if its last key is above this multiple of its number of keys, and above `sparse_safe`.
+    /// A table is sparse if its last key is above this multiple of its number of keys, and above
+    /// `sparse_safe`.
     pub(super) sparse_ratio: usize,
     pub(super) sparse_safe: usize,
     pub(super) encode_invalid: InvalidNumbers,
@@ -90,7 +92,8 @@ impl Store {
     }
 }
 
-/// A call of a settings function. Each non-nil argument changes one setting, and the call returns the resulting settings.
+/// A call of a settings function. Each non-nil argument changes one setting, and the call returns the
+/// resulting settings.
 struct Call<'a> {
     lua: &'a Lua,
     name: &'static str,
@@ -126,7 +129,8 @@ impl Call<'_> {
         self.result(*setting as f64)
     }
 
-    /// The index of the argument among `options`, which begin with `off` and `on`. False and true stand for these two.
+    /// The index of the argument among `options`, which begin with `off` and `on`. False and true stand for
+    /// these two.
     fn option(&self, options: &[&str]) -> mlua::Result<Option<usize>> {
         let Some((value, n)) = self.argument() else { return Ok(None) };
         if let Value::Boolean(is_on) = value {

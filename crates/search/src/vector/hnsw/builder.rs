@@ -1,4 +1,5 @@
-//! The background work on graphs: loading, inserting, rebuilding and saving. The caller provides the thread, the clock and the files.
+//! The background work on graphs: loading, inserting, rebuilding and saving. The caller provides the thread,
+//! the clock and the files.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,7 +23,8 @@ const STEP_INSERTS: usize = 16;
 const STEP_LOOKUPS: usize = 4096;
 /// A rebuild waits this long after deleted vectors last came back, as they do while a node replays its log.
 const REBUILD_DELAY: Duration = Duration::from_secs(5);
-/// A graph has settled after this time without an insertion. It is saved then if the file lacks 1/32 of its nodes.
+/// A graph has settled after this time without an insertion. It is saved then if the file lacks 1/32 of its
+/// nodes.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Under load, a graph is saved at most this often, and if the file lacks 1/8 of its nodes.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -52,16 +54,19 @@ impl GraphBuilder {
         Self { registry, cache, tasks: BTreeMap::new() }
     }
 
-    /// Whether the last step found no graph. Otherwise steps are needed regularly, because writes do not wake the builder.
+    /// Whether the last step found no graph. Otherwise steps are needed regularly, because writes do not wake
+    /// the builder.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.tasks.is_empty()
     }
 
-    /// Works on each graph for a few milliseconds, and returns whether there was work. `now` is the time on any monotonic clock.
+    /// Works on each graph for a few milliseconds, and returns whether there was work. `now` is the time on
+    /// any monotonic clock.
     ///
     /// # Errors
-    /// If a graph has failed or panicked. Its index uses exact search from now on, and the other graphs are not affected.
+    /// If a graph has failed or panicked. Its index uses exact search from now on, and the other graphs are
+    /// not affected.
     pub fn step(&mut self, now: Duration) -> io::Result<bool> {
         let slots = lock(&self.registry.slots).clone();
         let is_dropped =
@@ -184,7 +189,8 @@ impl Task {
         self.rebuild.as_ref().filter(|rebuild| label < rebuild.next).map(|rebuild| &rebuild.graph)
     }
 
-    /// Ends the wait of vectors that have a node already, ahead of the slow insertions. Returns whether more may be left.
+    /// Ends the wait of vectors that have a node already, ahead of the slow insertions. Returns whether more
+    /// may be left.
     fn look_up(&self, graph: &Graph, members: &Mutex<Members>) -> bool {
         for _ in 0..STEP_LOOKUPS {
             let Some(label) = lock(members).take_unchecked() else { return false };

@@ -1,7 +1,8 @@
 //! Finds the candidates for a KNN query, or decides on exact search.
 //!
-//! Filters and deletions apply to the result of the graph search, which is wider in proportion. A filter inside the search would make its
-//! work unbounded. The filter gets the documents in a few batches, because it may have to evaluate a condition for each batch.
+//! Filters and deletions apply to the result of the graph search, which is wider in proportion. A filter
+//! inside the search would make its work unbounded. The filter gets the documents in a few batches, because
+//! it may have to evaluate a condition for each batch.
 
 use roaring::RoaringBitmap;
 use smallvec::SmallVec;
@@ -29,8 +30,8 @@ impl Hnsw {
         self.width(knn, documents, documents).is_some()
     }
 
-    /// Some of the field's `documents` that pass a filter and are likely to include the nearest. About `matching` documents pass it.
-    /// `None` asks for exact search.
+    /// Some of the field's `documents` that pass a filter and are likely to include the nearest. About
+    /// `matching` documents pass it. `None` asks for exact search.
     pub(in crate::vector) async fn candidates(
         &self,
         knn: &Knn,
@@ -78,7 +79,8 @@ impl Hnsw {
         Some(found | filter(outside_graph).await)
     }
 
-    /// The width of the graph search. `None` if exact search is quicker, or the graph cannot answer in one step.
+    /// The width of the graph search. `None` if exact search is quicker, or the graph cannot answer in one
+    /// step.
     fn width(&self, knn: &Knn, matching: usize, documents: usize) -> Option<usize> {
         let (nodes, default_ef) =
             lock(&self.slot.graph).as_ref().map(|graph| (graph.len(), graph.default_ef()))?;

@@ -1,7 +1,8 @@
-//! One graph in `usearch`. The builder adds nodes while the main thread searches. The library allows that, but its tables must not grow
-//! during a search, although its Rust interface does not prevent it.
+//! One graph in `usearch`. The builder adds nodes while the main thread searches. The library allows that,
+//! but its tables must not grow during a search, although its Rust interface does not prevent it.
 //!
-//! Nodes are never removed. The library would reuse their slots and keep the links to them, which lowers recall.
+//! Nodes are never removed. The library would reuse their slots and keep the links to them, which lowers
+//! recall.
 
 use std::sync::Mutex;
 use std::sync::atomic::AtomicUsize;
@@ -123,8 +124,9 @@ impl Graph {
         self.bytes.set(used + self.index.capacity() * TABLE_BYTES);
     }
 
-    /// Searches for a point that has no node yet, and compares the result with an exact search. The default EF rises by 5 % for each of
-    /// the 10 nearest nodes that is missed, and falls by 1 %. So it settles where recall is 0.98.
+    /// Searches for a point that has no node yet, and compares the result with an exact search. The default
+    /// EF rises by 5 % for each of the 10 nearest nodes that is missed, and falls by 1 %. So it settles where
+    /// recall is 0.98.
     fn sample_recall(&self, point: &[f32]) -> io::Result<()> {
         let ef = self.default_ef();
         let exact = self.index.exact_search(point, 10).map_err(io::Error::other)?.distances;

@@ -1,6 +1,8 @@
-//! What an index wants its graph to contain. The main thread and the builder share this under a mutex, so every method is quick.
+//! What an index wants its graph to contain. The main thread and the builder share this under a mutex, so
+//! every method is quick.
 //!
-//! Each label with a document is waiting, or in the graph, or both. Only the builder ends the wait of such a label.
+//! Each label with a document is waiting, or in the graph, or both. Only the builder ends the wait of such a
+//! label.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Counts the memory of all graphs of a node. A graph shrinks only when it is rebuilt, so `maxmemory` counts what the current vectors need
-//! and not the rest. Otherwise eviction would see no effect, and go on.
+//! Counts the memory of all graphs of a node. A graph shrinks only when it is rebuilt, so `maxmemory` counts
+//! what the current vectors need and not the rest. Otherwise eviction would see no effect, and go on.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;

@@ -1,8 +1,9 @@
 //! Approximate search with HNSW graphs.
 //!
-//! A graph knows nothing of documents. It has one node for each distinct vector, and the node's *label* is the hash of that vector. The
-//! index maps labels to its current documents. So any old graph of a field is safe to use, be it from a cache file or from before a
-//! rebuild of the index: a node without a document is skipped, and a vector without a node is scanned until it has one.
+//! A graph knows nothing of documents. It has one node for each distinct vector, and the node's *label* is
+//! the hash of that vector. The index maps labels to its current documents. So any old graph of a field is
+//! safe to use, be it from a cache file or from before a rebuild of the index: a node without a document is
+//! skipped, and a vector without a node is scanned until it has one.
 //!
 //! - `shape`: the parameters of a graph, and the points that it stores.
 //! - `graph`: the calls into `usearch`.

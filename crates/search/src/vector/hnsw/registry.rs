@@ -1,4 +1,5 @@
-//! The graphs of a node. A graph belongs to the definition of a field, so it outlives the indexes that use it.
+//! The graphs of a node. A graph belongs to the definition of a field, so it outlives the indexes that use
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
@@ -51,7 +52,8 @@ pub(super) struct Registry {
 pub struct Graphs(Option<Arc<Registry>>);
 
 impl Graphs {
-    /// The caller runs the builder on another thread. `wake` gets a message when an index starts to use a graph.
+    /// The caller runs the builder on another thread. `wake` gets a message when an index starts to use a
+    /// graph.
     #[must_use]
     pub fn new(cache: Arc<dyn GraphCache>, wake: SyncSender<()>) -> (Self, GraphBuilder) {
         let registry = Arc::new(Registry {
@@ -75,7 +77,8 @@ impl Graphs {
         lock(&registry.slots).retain(|id, _| ids.contains(id));
     }
 
-    /// Keeps all graphs from growing, or lets them continue. Queries scan the vectors that have no node, so no result is lost.
+    /// Keeps all graphs from growing, or lets them continue. Queries scan the vectors that have no node, so
+    /// no result is lost.
     pub fn set_paused(&self, is_paused: bool) {
         if let Some(registry) = &self.0 {
             registry.is_paused.store(is_paused, Relaxed);

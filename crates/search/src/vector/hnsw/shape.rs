@@ -19,7 +19,8 @@ const VISIT_COORDINATES: usize = 256;
 
 /// The hash of a point. A collision only hides a vector from approximate search.
 pub(super) type Label = u64;
-/// A vector in single precision. For the cosine metric its length is 1, so that Euclidean distances have the same order.
+/// A vector in single precision. For the cosine metric its length is 1, so that Euclidean distances have the
+/// same order.
 pub(super) type Point = Box<[f32]>;
 
 /// The approximate memory of a node: its point, its 2 M links, and the rest.
@@ -77,7 +78,8 @@ impl Shape {
         let point = if scale.is_normal() {
             convert(self.element, vector.bytes, |x| (x * scale).clamp(-COORDINATE_MAX, COORDINATE_MAX) as f32)
         } else {
-            // At the origin, a zero vector would be the nearest neighbor of most points, and displace their other links.
+            // At the origin, a zero vector would be the nearest neighbor of most points, and displace their
+            // other links.
             vec![COORDINATE_MAX as f32; self.dimensions].into()
         };
         let bytes = Vec::from_iter(point.iter().map(|x| x.to_le_bytes()));

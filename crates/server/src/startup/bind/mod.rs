@@ -87,7 +87,8 @@ impl Bind {
         self.bound(addr, self.is_from_redis_file || self.has_ipv4())
     }
 
-    /// A socket for the cluster bus. Members may know this node by an IPv4 address, so a lone `::` also accepts IPv4.
+    /// A socket for the cluster bus. Members may know this node by an IPv4 address, so a lone `::` also
+    /// accepts IPv4.
     pub(crate) fn bus_socket(&self, addr: SocketAddr) -> io::Result<TcpSocket> {
         self.bound(addr, self.has_ipv4())
     }
@@ -97,7 +98,8 @@ impl Bind {
         self.on_each("HTTP", port, |addr| self.socket(addr)?.listen(HTTP_BACKLOG))
     }
 
-    /// Listens on each address for which [`has_all_ports`] holds. Only the first must succeed, because no other is announced.
+    /// Listens on each address for which [`has_all_ports`] holds. Only the first must succeed, because no
+    /// other is announced.
     fn on_each<L>(
         &self,
         what: &str,
@@ -129,7 +131,8 @@ impl Bind {
     }
 }
 
-/// Whether the cluster bus and HTTP also listen on `ip`. An additional address may be public, so it is for clients only.
+/// Whether the cluster bus and HTTP also listen on `ip`. An additional address may be public, so it is for
+/// clients only.
 fn has_all_ports(first: IpAddr, ip: IpAddr) -> bool {
     ip == first || ip.is_loopback() || ip.is_unspecified() && first.is_unspecified()
 }

@@ -18,7 +18,8 @@ use super::{Bind, cannot_listen};
 pub(crate) struct BoundNetwork {
     inner: Arc<dyn Network>,
     bind: Bind,
-    /// The cluster bus has one listener that accepts on several addresses. Clients have one listener per address.
+    /// The cluster bus has one listener that accepts on several addresses. Clients have one listener per
+    /// address.
     bus: SocketAddr,
     /// The GID of the Unix socket.
     group: Option<u32>,
@@ -69,7 +70,8 @@ impl Network for BoundNetwork {
         let Some(group) = self.group else { return self.inner.listen_unix(path, mode, backlog) };
         let path = path.to_path_buf();
         Box::pin(async move {
-            // The socket starts as 0600, so the process's own group never gets the permissions that are meant for `unixsocketgroup`.
+            // The socket starts as 0600, so the process's own group never gets the permissions that are meant
+            // for `unixsocketgroup`.
             let listener = self.inner.listen_unix(&path, if mode == 0 { 0 } else { 0o600 }, backlog).await?;
             chown(&path, None, Some(group)).map_err(|error| {
                 io::Error::new(

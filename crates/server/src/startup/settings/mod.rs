@@ -1,5 +1,6 @@
-//! Merges the settings of a node, in increasing precedence: defaults, configuration file, environment, command line. Also writes the file
-//! for CONFIG REWRITE. `paths` resolves the relative paths of a Redis configuration file.
+//! Merges the settings of a node, in increasing precedence: defaults, configuration file, environment,
+//! command line. Also writes the file for CONFIG REWRITE. `paths` resolves the relative paths of a Redis
+//! configuration file.
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,
@@ -69,7 +70,8 @@ impl Settings {
             config.set_pair(pair).with_context(name)?;
             if has_passwords(pair.as_bytes()) {
                 notes.push(format!(
-                    "{} shows a password to every user of this host (ps): move it to the --config file or the environment",
+                    "{} shows a password to every user of this host (ps): move it to the --config file or \
+                     the environment",
                     name()
                 ));
             }
@@ -94,7 +96,8 @@ impl Settings {
     }
 }
 
-/// Removes `aclfile` from the environment variables and the pairs of `--set`, and returns its last value unless that is empty.
+/// Removes `aclfile` from the environment variables and the pairs of `--set`, and returns its last value
+/// unless that is empty.
 fn take_aclfile(variables: &mut Vec<(String, String)>, pairs: &mut Vec<String>) -> Option<String> {
     let is_aclfile = |name: &str| name.trim().eq_ignore_ascii_case("aclfile");
     let in_variables = variables.extract_if(.., |(name, _)| is_aclfile(&name[PREFIX.len()..]));
@@ -133,7 +136,8 @@ fn overridden_password(config: &Config) -> Option<String> {
     })
 }
 
-/// Stores the command-line options as parameters, overriding other sources, so that CONFIG GET shows them. Returns the merged options.
+/// Stores the command-line options as parameters, overriding other sources, so that CONFIG GET shows them.
+/// Returns the merged options.
 fn merge_options(command: &flags::Server, config: &Config) -> anyhow::Result<flags::Server> {
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
     let role = command.role.map(|role| format!("{role:?}").to_lowercase());

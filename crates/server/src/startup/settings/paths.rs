@@ -1,7 +1,8 @@
-//! Resolves the relative paths of a Redis configuration file: the log file, the Unix socket and the cluster secret.
+//! Resolves the relative paths of a Redis configuration file: the log file, the Unix socket and the cluster
+//! secret.
 //!
-//! They are relative to `dir`, as in Redis. Released versions resolved them against the working directory, and a node that has used that
-//! location keeps it.
+//! They are relative to `dir`, as in Redis. Released versions resolved them against the working directory,
+//! and a node that has used that location keeps it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,11 +11,12 @@ use anyhow::Context;
 use quorate_cluster::config::{Config, Source};
 use rustix::fs::{Access, access};
 
-/// An empty marker file in the data directory, present if the socket is relative to `dir`. A node removes its socket when it stops, so the
-/// next start has no other way to know where the socket was.
+/// An empty marker file in the data directory, present if the socket is relative to `dir`. A node removes its
+/// socket when it stops, so the next start has no other way to know where the socket was.
 const SOCKET_IN_DIR: &str = "socket-in-dir";
 
-/// Resolves the paths. `dir` is the value in the file, and `data_dir` is the effective one. Returns warnings for the operator.
+/// Resolves the paths. `dir` is the value in the file, and `data_dir` is the effective one. Returns warnings
+/// for the operator.
 pub(super) fn resolve(config: &Config, dir: &Path, data_dir: &Path) -> anyhow::Result<Vec<String>> {
     let mut notes = Vec::new();
     for name in ["logfile", "unixsocket", "cluster-secret-file"] {
@@ -32,7 +34,8 @@ pub(super) fn resolve(config: &Config, dir: &Path, data_dir: &Path) -> anyhow::R
             config.set_at_start(name, &in_dir.display().to_string())?;
         } else if fs::canonicalize(".").ok() != fs::canonicalize(data_dir).ok() {
             notes.push(format!(
-                "{name} {} is in the working directory, not in dir as with Redis: use an absolute path to choose the location",
+                "{name} {} is in the working directory, not in dir as with Redis: use an absolute path to \
+                 choose the location",
                 path.display()
             ));
         }

@@ -1,4 +1,5 @@
-//! `quorate proxy`: options, listeners, HTTP endpoints and shutdown. The proxy itself is in [`quorate_proxy`].
+//! `quorate proxy`: options, listeners, HTTP endpoints and shutdown. The proxy itself is in
+//! [`quorate_proxy`].
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -51,7 +52,8 @@ const PARAMETERS: [&str; 9] = [
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Command {
-    /// Seed nodes, from which the proxy discovers the others. The login is only used for discovery: clients authenticate themselves
+    /// Seed nodes, from which the proxy discovers the others. The login is only used for discovery: clients
+    /// authenticate themselves
     #[arg(long, value_name = "HOST:PORT|URL", required = true, num_args = 1.., value_delimiter = ',')]
     cluster: Vec<String>,
 
@@ -75,8 +77,8 @@ pub(crate) struct Command {
     #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=600_000))]
     max_lag: u64,
 
-    /// Set a node parameter that also applies to the proxy: tls-*, tcp-*, loglevel, logfile, log-format, log-levels, maxclients,
-    /// queue-memory-limit, shutdown-drain
+    /// Set a node parameter that also applies to the proxy: tls-*, tcp-*, loglevel, logfile, log-format,
+    /// log-levels, maxclients, queue-memory-limit, shutdown-drain
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<String>,
 
@@ -115,7 +117,8 @@ pub(crate) fn run(command: &Command) -> anyhow::Result<()> {
         bail!("--cluster {addr} is the proxy's own listen address: choose another port with --listen");
     }
     logging::start(&config)?;
-    // Each client needs one descriptor for its own connection, one for its primary session node, and a few for balanced reads.
+    // Each client needs one descriptor for its own connection, one for its primary session node, and a few
+    // for balanced reads.
     if let Some(note) = limits::raise_open_files(config.maxclients().saturating_mul(4)) {
         tracing::debug!("{note}");
     }
@@ -254,7 +257,9 @@ impl Endpoints for Health {
             }
             _ => text(
                 StatusCode::NOT_FOUND,
-                "not found; the endpoints are /health/live, /health/ready, /health/leader, /status and /metrics\n".into(),
+                "not found; the endpoints are /health/live, /health/ready, /health/leader, /status and \
+                 /metrics\n"
+                    .into(),
             ),
         }
     }

@@ -86,7 +86,8 @@ pub(super) fn most_complete(paths: &[PathBuf]) -> anyhow::Result<PathBuf> {
     if by_fork.len() > 1 {
         let names = Vec::from_iter(by_fork.into_values()).join(", ");
         bail!(
-            "the files begin with different writes, so they may be from different forks. The most complete one of each: {names}"
+            "the files begin with different writes, so they may be from different forks. The most complete \
+             one of each: {names}"
         );
     }
 

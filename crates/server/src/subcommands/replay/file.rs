@@ -31,7 +31,8 @@ pub(super) struct Write {
 }
 
 impl Write {
-    /// Whether it is a transaction with `ONCE session n`, as releases before cluster version 8 have saved them.
+    /// Whether it is a transaction with `ONCE session n`, as releases before cluster version 8 have saved
+    /// them.
     pub(super) fn is_once_transaction(&self) -> bool {
         self.commands.iter().any(|line| line.len() == 3 && line[0].eq_ignore_ascii_case(b"ONCE"))
     }

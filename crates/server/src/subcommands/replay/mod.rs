@@ -1,7 +1,8 @@
-//! `quorate replay`: applies each write of a lost-writes file once, and reports those that it withholds or that fail (R196).
+//! `quorate replay`: applies each write of a lost-writes file once, and reports those that it withholds or
+//! that fail (R196).
 //!
-//! `choice` finds the file, `file` reads its writes, and `target` applies a batch of them together with the progress. The [`Planner`]
-//! decides on each write.
+//! `choice` finds the file, `file` reads its writes, and `target` applies a batch of them together with the
+//! progress. The [`Planner`] decides on each write.
 
 mod choice;
 mod file;
@@ -27,12 +28,13 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Apply the writes of a lost-writes file to a cluster.
 ///
-/// A write applies if the cluster has not changed its keys since the fork, or if it only adds to them. Any other write is withheld, and
-/// is listed with both values. If the replay stops, run the same command again: it applies no write twice. Exits with 1 if it stops, or
-/// if a write fails or is withheld.
+/// A write applies if the cluster has not changed its keys since the fork, or if it only adds to them. Any
+/// other write is withheld, and is listed with both values. If the replay stops, run the same command again:
+/// it applies no write twice. Exits with 1 if it stops, or if a write fails or is withheld.
 #[derive(Debug, Args)]
 pub(crate) struct Replay {
-    /// The files of one or more nodes, such as lost-writes-1.resp, or directories with them. The most complete file is replayed
+    /// The files of one or more nodes, such as lost-writes-1.resp, or directories with them. The most
+    /// complete file is replayed
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
 
@@ -56,7 +58,8 @@ pub(crate) struct Replay {
     #[arg(long)]
     overwrite_all: bool,
 
-    /// Apply the writes of missing keys unless the node has a record of their deletion. This can bring deleted keys back
+    /// Apply the writes of missing keys unless the node has a record of their deletion. This can bring
+    /// deleted keys back
     #[arg(long)]
     create_missing: bool,
 
@@ -118,7 +121,8 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
     if withheld > 0 {
         writeln!(
             io::stdout(),
-            "withheld writes: {withheld}. Run the replay again with --overwrite NUMBER to apply one, or with --skip NUMBER to drop it"
+            "withheld writes: {withheld}. Run the replay again with --overwrite NUMBER to apply one, or with \
+             --skip NUMBER to drop it"
         )?;
     }
     Ok(if open == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -1,4 +1,5 @@
-//! Applies batches of lost writes. Each batch is a transaction that also updates a key with the progress, so a replay resumes exactly.
+//! Applies batches of lost writes. Each batch is a transaction that also updates a key with the progress, so
+//! a replay resumes exactly.
 
 use std::io::{self, Write as _};
 
@@ -214,7 +215,8 @@ impl Target {
         bail!("another client keeps writing the key {}", self.key)
     }
 
-    /// The progress comes first, because a write may revoke the permission for it. It comes last too, because a write may delete it.
+    /// The progress comes first, because a write may revoke the permission for it. It comes last too, because
+    /// a write may delete it.
     fn transaction<'a>(&self, batch: &'a [Write], plan: &Plan, progress: Progress) -> Lines<'a> {
         let set = own(&["SET", &self.key, &self.value_of(progress)]);
         let mut lines = vec![own(&["MULTI"]), set.clone()];
@@ -288,8 +290,8 @@ impl Target {
         match Vec::from_iter(numbers.map_while(|number| number.parse().ok()))[..] {
             [done, reported, failed] => Ok(Progress { done, reported, failed }),
             _ => bail!(
-                "the key {key} shows the replay of another file. The files of different nodes overlap. If this file is from another \
-                 takeover or recovery, delete the key"
+                "the key {key} shows the replay of another file. The files of different nodes overlap. If \
+                 this file is from another takeover or recovery, delete the key"
             ),
         }
     }

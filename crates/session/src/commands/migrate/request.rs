@@ -8,8 +8,8 @@ use quorate_keyspace::CommandError;
 /// Used if the given timeout is zero or negative.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
 
-/// `MIGRATE host port key|"" destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password]
-/// [KEYS key ...]`
+/// `MIGRATE host port key|"" destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username
+/// password] [KEYS key ...]`
 pub(super) struct Request {
     pub(super) host: String,
     pub(super) port: String,

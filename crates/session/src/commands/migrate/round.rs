@@ -25,7 +25,8 @@ pub(super) struct Item {
 }
 
 impl Round {
-    /// Takes as many keys from the front of `keys` as the reply to `\0extract` covers. Missing keys are returned separately.
+    /// Takes as many keys from the front of `keys` as the reply to `\0extract` covers. Missing keys are
+    /// returned separately.
     pub(super) fn new(
         answer: CallReply,
         rdb_version: u16,

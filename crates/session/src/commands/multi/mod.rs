@@ -1,4 +1,5 @@
-//! The MULTI state of a connection: queued commands and watched keys. `subscriptions` tracks the SUBSCRIBE commands among them.
+//! The MULTI state of a connection: queued commands and watched keys. `subscriptions` tracks the SUBSCRIBE
+//! commands among them.
 
 mod subscriptions;
 
@@ -63,8 +64,8 @@ pub(crate) struct Queue {
     pub(crate) reports: Vec<Report>,
 }
 
-/// A queued command that reads node-wide state, such as INFO. Apply has borrowed that state while it executes the transaction, so the reply
-/// is computed when EXEC arrives, and apply inserts it in its position.
+/// A queued command that reads node-wide state, such as INFO. Apply has borrowed that state while it executes
+/// the transaction, so the reply is computed when EXEC arrives, and apply inserts it in its position.
 pub(crate) struct Report {
     pub(crate) command: &'static Command,
     pub(crate) args: Vec<Vec<u8>>,

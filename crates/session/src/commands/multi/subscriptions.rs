@@ -70,7 +70,8 @@ impl QueuedSubscriptions {
         }
     }
 
-    /// Adds the new subscriptions to the result of [`Channels::counts_for_log`]. Apply sums the counts of a repeated name.
+    /// Adds the new subscriptions to the result of [`Channels::counts_for_log`]. Apply sums the counts of a
+    /// repeated name.
     pub(crate) fn add_to(&self, listeners: &mut Vec<[Vec<u8>; 3]>) {
         for (kind, name) in &self.counted {
             let letter = match kind {

@@ -1,7 +1,7 @@
 //! The indexes of one database, which get the changed keys of all logs, and the existing keys by backfill.
 //!
-//! One scan in hash order serves all backfills. It wraps around, so a new index joins at any position, and is complete after one pass.
-//! A step reads the same hashes in every log, so it cannot miss a key that migrates.
+//! One scan in hash order serves all backfills. It wraps around, so a new index joins at any position, and is
+//! complete after one pass. A step reads the same hashes in every log, so it cannot miss a key that migrates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,8 @@ const STEP_WORK: usize = 256;
 const SEARCH_WORK: usize = 1024;
 /// The expected number of keys in one range of the scan.
 const RANGE_KEYS: usize = 32;
-/// Even a small database has this many ranges, each in a step of its own, so that simulations exercise backfill.
+/// Even a small database has this many ranges, each in a step of its own, so that simulations exercise
+/// backfill.
 const RANGES_MIN: usize = 16;
 /// The scan waits while an index that it serves has a longer queue.
 const BACKFILL_BACKLOG_MAX: usize = 256;
@@ -32,12 +33,15 @@ const BACKFILL_BYTES_MAX: usize = 256 << 10;
 /// How often a paused backfill checks the memory, and how often it warns.
 pub(super) const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
-/// Each query in a queue may keep another version of the documents. Beyond this many bytes, a new one waits for the others.
+/// Each query in a queue may keep another version of the documents. Beyond this many bytes, a new one waits
+/// for the others.
 const RETAINED_BYTES_MAX: usize = 64 << 20;
 
-pub(super) const PAUSED: &str = "building a search index is paused, because memory is above maxmemory or search-memory-limit: its searches fail";
+pub(super) const PAUSED: &str = "building a search index is paused, because memory is above maxmemory or \
+     search-memory-limit: its searches fail";
 const FAILED: CommandError = CommandError::fixed(
-    "LOADING the index has failed on this node and will be rebuilt. No data is affected; the server's log has the details",
+    "LOADING the index has failed on this node and will be rebuilt. No data is affected; the server's log \
+     has the details",
 );
 
 /// How many of the recorded changes were moved to the queues.
@@ -72,7 +76,8 @@ pub(super) struct DatabaseIndexes {
     retained_bytes: usize,
     /// What they will allocate for them, if no key can be evicted.
     pub(super) expected_bytes: usize,
-    /// A high estimate of what the complete indexes will allocate and free for them. An overwrite counts with its whole value.
+    /// A high estimate of what the complete indexes will allocate and free for them. An overwrite counts with
+    /// its whole value.
     pub(super) worst_case_bytes: usize,
     /// Whether the scan waits for memory. Changes are still indexed, because they may free some.
     is_paused: bool,
@@ -144,7 +149,8 @@ impl DatabaseIndexes {
         }
     }
 
-    /// Starts the recording in new logs, and rebuilds all indexes if changes were missed. Returns false if neither was needed.
+    /// Starts the recording in new logs, and rebuilds all indexes if changes were missed. Returns false if
+    /// neither was needed.
     pub(super) fn follow_logs(&mut self, logs: &[&Keyspace], supervisor: &mut Supervisor) -> bool {
         let (mut is_unrecorded, mut has_missed) = (false, false);
         for (number, log) in logs.iter().enumerate().filter(|(_, log)| log.pending_changes(self.db).is_none())
@@ -180,7 +186,8 @@ impl DatabaseIndexes {
         self.indexes.iter_mut().map(move |index| (db, index))
     }
 
-    /// Closes the indexes that have failed, and restarts those whose backoff has ended. Returns false if there were none.
+    /// Closes the indexes that have failed, and restarts those whose backoff has ended. Returns false if
+    /// there were none.
     pub(super) fn supervise(&mut self, logs: &[&Keyspace], supervisor: &mut Supervisor) -> bool {
         let mut has_acted = false;
         for index in &mut self.indexes {
@@ -237,7 +244,8 @@ impl DatabaseIndexes {
         })
     }
 
-    /// Moves the recorded changes to the queues, unless they are so many that the caller should check the memory in between.
+    /// Moves the recorded changes to the queues, unless they are so many that the caller should check the
+    /// memory in between.
     pub(super) fn queue_many_changes(&mut self, logs: &[&Keyspace]) -> Queued {
         let mut readers = self.readers(logs);
         if !self.queue_changes(&mut readers, SEARCH_WORK) {
@@ -312,7 +320,8 @@ impl DatabaseIndexes {
         true
     }
 
-    /// Adds the documents of the next range to `bytes`. Returns an earlier end if they are too large for one step.
+    /// Adds the documents of the next range to `bytes`. Returns an earlier end if they are too large for one
+    /// step.
     #[expect(clippy::disallowed_methods, reason = "indexes are node-local")]
     fn shorten(&self, end: u128, reader: &ChangeReader<'_>, bytes: &mut usize) -> u128 {
         let start = self.position as u64;
@@ -349,14 +358,16 @@ impl DatabaseIndexes {
         }
     }
 
-    /// The changes that are not queued yet. Many unreclaimed keys may have expired at once, so those count as a large backlog.
+    /// The changes that are not queued yet. Many unreclaimed keys may have expired at once, so those count as
+    /// a large backlog.
     fn unqueued(&self, logs: &[&Keyspace]) -> usize {
         self.readers(logs).iter_mut().for_each(|reader| _ = reader.record_expired(STEP_WORK));
         let pending = logs.iter().filter_map(|log| log.pending_changes(self.db));
         pending.map(|pending| pending.keys + if pending.has_expired { SMALL_BACKLOG } else { 0 }).sum()
     }
 
-    /// Fails if the backlog of an index is large. A search that `has_waited` for a slice ignores the entries since, or it could starve.
+    /// Fails if the backlog of an index is large. A search that `has_waited` for a slice ignores the entries
+    /// since, or it could starve.
     pub(super) fn check_backlog(
         &self,
         number: usize,

@@ -1,5 +1,5 @@
-//! All indexes of a node. They follow the definitions in the first log, and exist only while the node hosts every log and has
-//! `search-indexing yes`.
+//! All indexes of a node. They follow the definitions in the first log, and exist only while the node hosts
+//! every log and has `search-indexing yes`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -160,7 +160,8 @@ impl Indexes {
         self.generation != before
     }
 
-    /// Frees the indexes that have grown most during a shortage, until the others are within its limit. Returns false if it frees none.
+    /// Frees the indexes that have grown most during a shortage, until the others are within its limit.
+    /// Returns false if it frees none.
     pub(super) fn limit_growth(&mut self, shortage: Option<Shortage>) -> bool {
         let had_shortage = std::mem::replace(&mut self.had_shortage, shortage.is_some());
         let Some(shortage) = shortage else { return false };

@@ -1,4 +1,5 @@
-//! Logs the documents that a limit or a panic keeps out of an index. Clients choose their number and their names, so both are bounded.
+//! Logs the documents that a limit or a panic keeps out of an index. Clients choose their number and their
+//! names, so both are bounded.
 
 use std::time::Duration;
 

@@ -1,16 +1,18 @@
 //! Decides whether the node lacks the memory for its indexes to grow.
 //!
-//! `search-document-max` bounds one document in one index, but nothing bounds the number of indexes times the number of documents. So
-//! during a shortage builds pause, and changes may add only a fixed amount. This is local to the node. It makes searches fail, and never
-//! changes their results (R211).
+//! `search-document-max` bounds one document in one index, but nothing bounds the number of indexes times the
+//! number of documents. So during a shortage builds pause, and changes may add only a fixed amount. This is
+//! local to the node. It makes searches fail, and never changes their results (R211).
 
 use crate::node::Node;
 
 /// See [`margin_bytes`].
 const MARGIN_BYTES_MIN: u64 = 16 << 20;
-/// The least growth above the margin of `maxmemory`. It lets a node with a small limit index a large document.
+/// The least growth above the margin of `maxmemory`. It lets a node with a small limit index a large
+/// document.
 const GROWTH_BYTES_MIN: u64 = 64 << 20;
-/// The default `search-memory-limit` leaves at least this much of a small host to the allocator, the stacks and large commands.
+/// The default `search-memory-limit` leaves at least this much of a small host to the allocator, the stacks
+/// and large commands.
 const RESERVE_BYTES_MIN: u64 = 160 << 20;
 
 /// The node is above one of its memory limits.
@@ -18,7 +20,8 @@ const RESERVE_BYTES_MIN: u64 = 160 << 20;
 pub(super) struct Shortage {
     /// How much all indexes together may grow while it lasts.
     pub(super) growth_bytes_max: usize,
-    /// The limit is `search-memory-limit`. Only this one stops graphs, because `maxmemory` counts a graph before it is built.
+    /// The limit is `search-memory-limit`. Only this one stops graphs, because `maxmemory` counts a graph
+    /// before it is built.
     pub(super) pauses_graphs: bool,
 }
 
@@ -59,7 +62,8 @@ pub(crate) fn memory_limit(node: &Node) -> u64 {
     }
 }
 
-/// The default of `search-memory-limit`, given the memory of the host or container. That is 0 if it is unknown.
+/// The default of `search-memory-limit`, given the memory of the host or container. That is 0 if it is
+/// unknown.
 fn default_limit(available_bytes: u64) -> u64 {
     if available_bytes == 0 {
         return u64::MAX;

@@ -1,5 +1,5 @@
-//! One index with its fault handling. A panic in an update or a lack of memory fails the searches of that index until it is
-//! rebuilt, and never a write.
+//! One index with its fault handling. A panic in an update or a lack of memory fails the searches of that
+//! index until it is rebuilt, and never a write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const FAULT_MEMORY: Duration = Duration::from_secs(600);
 
 pub(super) const NO_MEMORY: CommandError = CommandError::fixed(
-    "OOM building the index is paused, because this node is above maxmemory or search-memory-limit: raise it, delete keys or drop an index",
+    "OOM building the index is paused, because this node is above maxmemory or search-memory-limit: raise \
+     it, delete keys or drop an index",
 );
 
 /// What the indexes of a node share.
@@ -104,7 +105,8 @@ impl Supervised {
         self.index().map_or(0, Index::backlog)
     }
 
-    /// The backlog, in which an update counts once more for each KiB. A few large documents weigh little, because their updates merge.
+    /// The backlog, in which an update counts once more for each KiB. A few large documents weigh little,
+    /// because their updates merge.
     pub(super) fn weighted_backlog(&self) -> usize {
         let bytes = self
             .index()
@@ -168,7 +170,8 @@ impl Supervised {
             index = %shown(&self.definition.name),
             key = key.as_deref().map(shown),
             ?backoff,
-            "a search index has failed: its searches fail on this node until it is rebuilt. No data is affected"
+            "a search index has failed: its searches fail on this node until it is rebuilt. No data is \
+             affected"
         );
         supervisor.faults += 1;
         true
@@ -186,15 +189,16 @@ impl Supervised {
         bytes - self.least_bytes
     }
 
-    /// Gives the index up, because the node lacks memory. It is built again after a backoff, as far as the memory then allows.
+    /// Gives the index up, because the node lacks memory. It is built again after a backoff, as far as the
+    /// memory then allows.
     pub(super) fn free_for_memory(&mut self, db: usize, supervisor: &mut Supervisor) {
         // An index that never fits would otherwise be logged at each attempt.
         if self.recent_backoff().is_none() {
             tracing::warn!(
                 db,
                 index = %shown(&self.definition.name),
-                "a search index does not fit into maxmemory or search-memory-limit, and is freed: its searches fail on this node until \
-                 it is rebuilt. No data is affected"
+                "a search index does not fit into maxmemory or search-memory-limit, and is freed: its \
+                 searches fail on this node until it is rebuilt. No data is affected"
             );
         }
 

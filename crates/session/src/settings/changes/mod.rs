@@ -1,8 +1,10 @@
-//! Applies cluster-wide settings (parameters and users) that the operator has changed in the configuration file or the environment.
+//! Applies cluster-wide settings (parameters and users) that the operator has changed in the configuration
+//! file or the environment.
 //!
-//! A start compares three values: the setting at the last start, the setting now, and the value in the cluster. An unchanged setting
-//! does nothing, so a restart never undoes CONFIG SET or ACL SETUSER. A changed setting is applied unless a command has changed the
-//! cluster's value, too. Every change that is not applied raises a warning.
+//! A start compares three values: the setting at the last start, the setting now, and the value in the
+//! cluster. An unchanged setting does nothing, so a restart never undoes CONFIG SET or ACL SETUSER. A changed
+//! setting is applied unless a command has changed the cluster's value, too. Every change that is not applied
+//! raises a warning.
 
 mod record;
 
@@ -44,7 +46,8 @@ pub struct Sources {
     pub command_line: Vec<&'static str>,
     /// Parameters whose changes are reported and not applied (`--keep`).
     pub kept: Vec<&'static str>,
-    /// Whether the configuration file was written after the last start. It matters only if that start left no record.
+    /// Whether the configuration file was written after the last start. It matters only if that start left no
+    /// record.
     pub is_file_newer: bool,
 }
 
@@ -110,12 +113,14 @@ impl Configured {
         let (last, defaults) =
             (self.record.borrow().clone(), Values::of(&Config::default(), &Acl::default()));
         let mut present = Values::of_cluster(node);
-        // A node that has just joined has changed nothing. Without a record, a newer file may or may not differ from the last one.
+        // A node that has just joined has changed nothing. Without a record, a newer file may or may not
+        // differ from the last one.
         let may_be_changed = self.sources.is_file_newer && !node.replica.consensus().identity().is_new();
         let mut record = Record::new();
         let do_users_fit = node.config.check_users().is_ok();
         for name in self.names(&node.config) {
-            // Of users beyond the limits, none is created, rather than the first ones. The node has warned of it.
+            // Of users beyond the limits, none is created, rather than the first ones. The node has warned of
+            // it.
             if !do_users_fit && name.starts_with(USER_PREFIX) && present.get(&name).is_empty() {
                 record.extend(
                     last.as_ref().and_then(|last| last.get(&name).cloned()).map(|entry| (name, entry)),
@@ -139,8 +144,8 @@ impl Configured {
                 Action::Nothing => None,
                 Action::Removed if digest(&before) == default => None,
                 Action::Removed => Some(format!(
-                    "{name} was removed from the configuration of this node, and the cluster keeps its value: change it with {}, or \
-                     restart this node to accept it",
+                    "{name} was removed from the configuration of this node, and the cluster keeps its \
+                     value: change it with {}, or restart this node to accept it",
                     command_for(&name)
                 )),
                 Action::Conflict => {
@@ -169,7 +174,8 @@ impl Configured {
         *self.record.borrow_mut() = Some(record);
     }
 
-    /// Applies the users that the cluster has refused. A newer cluster version may have the commands that their rules name.
+    /// Applies the users that the cluster has refused. A newer cluster version may have the commands that
+    /// their rules name.
     async fn retry_users(&self, node: &Node) {
         let (record, present) = (self.record.borrow().clone().unwrap_or_default(), Values::of_cluster(node));
         for (name, entry) in record.iter().filter(|(name, _)| name.starts_with(USER_PREFIX)) {
@@ -193,7 +199,8 @@ impl Configured {
         }
         if find(name).is_some_and(|parameter| parameter.mutability != Mutability::Live) {
             return Err(format!(
-                "{name} has changed in the configuration of this node, but it is fixed when the cluster is created: restore the old value"
+                "{name} has changed in the configuration of this node, but it is fixed when the cluster is \
+                 created: restore the old value"
             ));
         }
         let answer = match node.config.users().iter().find(|user| user_setting(&user.name) == name) {
@@ -257,7 +264,8 @@ impl Configured {
     }
 }
 
-/// Applies the changed settings, after the node has caught up and before it serves clients. Then keeps the record current.
+/// Applies the changed settings, after the node has caught up and before it serves clients. Then keeps the
+/// record current.
 pub(crate) async fn apply_changes(node: &Rc<Node>) {
     let Some(configured) = &node.process.configured else { return };
     let level_of = |node: &Node| node.replica.with_keyspace(|k| k.level().level);
@@ -347,7 +355,8 @@ fn command_for(name: &str) -> String {
 /// The warning shows no value, because a value may hold credentials.
 fn not_applied(name: &str, why: &str) -> String {
     format!(
-        "{name} in the configuration of this node was not applied ({why}): apply it with {}, or configure the cluster's value",
+        "{name} in the configuration of this node was not applied ({why}): apply it with {}, or configure \
+         the cluster's value",
         command_for(name)
     )
 }

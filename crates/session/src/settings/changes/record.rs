@@ -1,4 +1,5 @@
-//! The record that a node keeps of each cluster-wide setting between starts, and the action that follows from it. Values are hashes.
+//! The record that a node keeps of each cluster-wide setting between starts, and the action that follows from
+//! it. Values are hashes.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -17,7 +18,8 @@ pub(super) struct Entry {
     pub(super) configured: Option<String>,
     /// The value that CONFIG REWRITE has written since. It is not a change by the operator.
     pub(super) rewritten: Option<String>,
-    /// The value of the cluster that a changed setting may overwrite. None: a command has set the value since.
+    /// The value of the cluster that a changed setting may overwrite. None: a command has set the value
+    /// since.
     pub(super) base: Option<String>,
     /// The operator has changed the setting, and the cluster does not have the change.
     pub(super) is_pending: bool,

@@ -1,7 +1,8 @@
 //! Continuous backups, and the checker `restorable`.
 //!
-//! Each node runs the shipper of the crate `backup`, with a location in memory. The files are restored and verified by the code of
-//! `quorate restore`. A restore must yield a state that has existed, with every write that a shipper has reported as restorable.
+//! Each node runs the shipper of the crate `backup`, with a location in memory. The files are restored and
+//! verified by the code of `quorate restore`. A restore must yield a state that has existed, with every write
+//! that a shipper has reported as restorable.
 
 #[cfg(test)]
 mod tests;
@@ -42,7 +43,8 @@ struct Report {
 }
 
 impl Report {
-    /// Whether a write belongs to the history of the node. A revert of volumes abandons writes without starting a timeline.
+    /// Whether a write belongs to the history of the node. A revert of volumes abandons writes without
+    /// starting a timeline.
     fn covers(&self, write: &Write) -> bool {
         let continues = || self.applied.iter().all(|id| write.journal.contains(id));
         let is_own = self.applied.contains(&write.id) || (write.sent >= self.started && continues());
@@ -176,7 +178,8 @@ impl Backups {
         )
     }
 
-    /// Checks the reports of the last step. A restore is expensive, so the intervals between the checks of a timeline double.
+    /// Checks the reports of the last step. A restore is expensive, so the intervals between the checks of a
+    /// timeline double.
     pub(super) fn take_reports(&mut self, history: &mut History) {
         for report in self.reports.take() {
             let key = (report.chain.clone(), report.timeline);
@@ -238,7 +241,8 @@ fn find_fault(
     let acknowledged =
         || history.writes().iter().filter(|write| restored.contains(&write.id) && !write.overlaps_fork);
     if let Some(last) = acknowledged().max_by_key(|write| write.journal.len()) {
-        // A recovery may commit a write that the old timeline has acknowledged at another position, after a failover.
+        // A recovery may commit a write that the old timeline has acknowledged at another position, after a
+        // failover.
         let is_repeated = |write: &Write| write.timeline != last.timeline && last.journal.contains(&write.id);
         if let Some(other) =
             acknowledged().find(|write| !last.journal.starts_with(&write.journal) && !is_repeated(write))

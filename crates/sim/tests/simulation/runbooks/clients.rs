@@ -1,7 +1,7 @@
 //! The operator's commands, and one client for each host. Clients also write to deposed nodes.
 //!
-//! A write is a transaction that creates a key, appends its ID to a journal, reads the journal and takes a lock. Its reply therefore shows
-//! all writes before it.
+//! A write is a transaction that creates a key, appends its ID to a journal, reads the journal and takes a
+//! lock. Its reply therefore shows all writes before it.
 
 use std::time::Duration;
 
@@ -91,7 +91,8 @@ impl Operator {
     fn send_request(&mut self, n: usize, request: Request) {
         let lines = match request {
             Request::Write(id) => format!(
-                "MULTI; SET {KEY_PREFIX}{id:0ID_DIGITS$x} 1; APPEND a {id:0ID_DIGITS$x}; GET a; DEL {{a}}lock; LOCK {{a}}lock 600000; EXEC"
+                "MULTI; SET {KEY_PREFIX}{id:0ID_DIGITS$x} 1; APPEND a {id:0ID_DIGITS$x}; GET a; DEL \
+                 {{a}}lock; LOCK {{a}}lock 600000; EXEC"
             ),
             Request::Confirm(_) => "QUORATE REGION WAIT 1 300".to_owned(),
             Request::Session => "ONCE".to_owned(),

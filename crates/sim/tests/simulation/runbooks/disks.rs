@@ -25,7 +25,8 @@ fn files(disk: &DiskFaults, dir: &str) -> Vec<(String, Bytes)> {
     disk.list(dir).iter().flat_map(|name| below(format!("{dir}/{name}"))).collect()
 }
 
-/// The offset and the ID of each write in a file. Logs, snapshots and lost-writes files all store keys verbatim.
+/// The offset and the ID of each write in a file. Logs, snapshots and lost-writes files all store keys
+/// verbatim.
 fn writes_in(bytes: &[u8]) -> impl Iterator<Item = (usize, WriteId)> {
     memchr::memmem::find_iter(bytes, KEY_PREFIX)
         .filter_map(|at| Some((at, parse_id(&bytes[at + KEY_PREFIX.len()..])?)))
@@ -44,7 +45,8 @@ impl Operator {
     pub(super) fn read_disk(&mut self, n: usize) -> BTreeSet<WriteId> {
         let mut stored = BTreeSet::new();
         let files = files(&self.disk(n), DATA);
-        // Writes that were compacted cannot be listed. The name of the list says so, and the rewind keeps the snapshot.
+        // Writes that were compacted cannot be listed. The name of the list says so, and the rewind keeps the
+        // snapshot.
         let is_incomplete = files.iter().any(|(path, _)| path.ends_with("-incomplete.resp"));
         for (path, bytes) in files {
             let is_kept_snapshot = is_incomplete && path.starts_with(DROPPED) && path.ends_with(".snap");
@@ -103,7 +105,8 @@ impl Operator {
         }
     }
 
-    /// Damages one file of a host. Does nothing unless that host is a minority of its region, and all other disks are intact.
+    /// Damages one file of a host. Does nothing unless that host is a minority of its region, and all other
+    /// disks are intact.
     pub(super) fn damage(&mut self, n: usize) {
         let host = &self.hosts[n];
         let is_minority = self.has_same_members && !host.is_retired && self.region(host.region).len() >= 3;

@@ -1,4 +1,5 @@
-//! Faults of nodes and links. Short ones happen in the background, also during a command. Outages last until the operator ends them.
+//! Faults of nodes and links. Short ones happen in the background, also during a command. Outages last until
+//! the operator ends them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -146,7 +147,8 @@ impl Operator {
         faults.blocked = blocked;
     }
 
-    /// Whether two nodes run, have a working link, and one has known the other as a member at its current address.
+    /// Whether two nodes run, have a working link, and one has known the other as a member at its current
+    /// address.
     pub(super) fn can_reach(&self, a: usize, b: usize) -> bool {
         let is_up =
             |n: usize| self.is_running(n) && self.faults.current.is_none_or(|(faulty, _)| faulty != n);
@@ -155,7 +157,8 @@ impl Operator {
         a != b && is_up(a) && is_up(b) && is_linked && (knows(a, b) || knows(b, a))
     }
 
-    /// Makes these hosts fail. They are cut off, or killed, or first cut off and then killed, so they may have writes that the others lack.
+    /// Makes these hosts fail. They are cut off, or killed, or first cut off and then killed, so they may
+    /// have writes that the others lack.
     pub(super) fn lose(&mut self, hosts: &[usize]) {
         let kind = self.rng.u8(..3);
         self.cut_off(if kind == 0 { &[] } else { hosts }, false);

@@ -1,4 +1,5 @@
-//! The procedures that start a timeline: a takeover, `QUORATE RECOVER`, `quorate recover` and `quorate restore`.
+//! The procedures that start a timeline: a takeover, `QUORATE RECOVER`, `quorate recover` and
+//! `quorate restore`.
 
 use std::io;
 use std::path::Path;
@@ -43,7 +44,8 @@ impl Operator {
         let (lost, standby) = (self.region(self.primary), self.region(other(self.primary)));
         let line = format!("QUORATE REGION TAKEOVER {}", self.primary);
         self.lose(&lost);
-        // The nodes that were down may have missed a takeover or new members, so they usually get the command.
+        // The nodes that were down may have missed a takeover or new members, so they usually get the
+        // command.
         let stale = Vec::from_iter(standby.iter().copied().filter(|n| !self.is_running(*n)));
         let targets = if stale.is_empty() || self.one_in(4) { &standby } else { &stale };
         standby.iter().for_each(|n| self.start(*n));
@@ -83,7 +85,8 @@ impl Operator {
         }
     }
 
-    /// Makes all hosts fail except a minority of the primary region, and perhaps some of the standby. Returns the survivors.
+    /// Makes all hosts fail except a minority of the primary region, and perhaps some of the standby. Returns
+    /// the survivors.
     fn lose_majority(&mut self) -> Vec<usize> {
         let (primary, standby) = (self.region(self.primary), self.region(other(self.primary)));
         let mut survivors =
@@ -108,7 +111,8 @@ impl Operator {
         self.rebuild(n, &survivors);
     }
 
-    /// Runs `QUORATE RECOVER ACCEPT-LOSS` with all other members. Returns the host that has reported a recovered log.
+    /// Runs `QUORATE RECOVER ACCEPT-LOSS` with all other members. Returns the host that has reported a
+    /// recovered log.
     fn accept_loss(&mut self, survivors: &[usize]) -> Option<usize> {
         self.run_until(3 * SECOND, |this| survivors.iter().all(|n| this.view(*n).is_some()));
         let view = survivors.iter().filter_map(|n| self.view(*n)).max_by_key(|view| view.last)?;
@@ -156,7 +160,8 @@ impl Operator {
         }
     }
 
-    /// Runs `quorate recover --accept-loss` on the most recent of these data directories, or by mistake on another one.
+    /// Runs `quorate recover --accept-loss` on the most recent of these data directories, or by mistake on
+    /// another one.
     pub(super) fn recover_directory(&mut self, survivors: &[usize]) -> bool {
         self.recover_one_of(survivors, true)
     }
@@ -185,7 +190,8 @@ impl Operator {
         serves
     }
 
-    /// After a restore of volumes: stops all nodes, continues from one data directory, and sets the others aside.
+    /// After a restore of volumes: stops all nodes, continues from one data directory, and sets the others
+    /// aside.
     pub(super) fn recover_restored_directory(&mut self) {
         let mut usable =
             self.hosts_where(|host| !host.is_retired && !host.is_damaged && host.member.is_some());
@@ -210,7 +216,8 @@ impl Operator {
         }
     }
 
-    /// Restores the most recent backups, or older ones, on a new host. A restore does not stop the old nodes, so the operator does.
+    /// Restores the most recent backups, or older ones, on a new host. A restore does not stop the old nodes,
+    /// so the operator does.
     pub(super) fn restore(&mut self) {
         self.end_background_faults();
         let mut chains = self.backups.chains();
@@ -223,7 +230,8 @@ impl Operator {
         self.restore_on(n, &chain, None);
     }
 
-    /// Restores at the address of a member, with the old secret. The new cluster must fence the other members.
+    /// Restores at the address of a member, with the old secret. The new cluster must fence the other
+    /// members.
     pub(super) fn restore_in_place(&mut self) {
         self.heal();
         // A node that was given up earlier may not know that address.

@@ -1,7 +1,8 @@
-//! The checker `heals`. Once all faults have ended, every member must accept writes, and the backups must catch up.
+//! The checker `heals`. Once all faults have ended, every member must accept writes, and the backups must
+//! catch up.
 //!
-//! The operator does only what the runbooks prescribe: it starts nodes, removes members that have lost their data directory, and
-//! recovers a cluster whose majority needs a damaged node or was reverted.
+//! The operator does only what the runbooks prescribe: it starts nodes, removes members that have lost their
+//! data directory, and recovers a cluster whose majority needs a damaged node or was reverted.
 
 use std::time::Duration;
 
@@ -72,15 +73,17 @@ impl Operator {
                 || self.active().into_iter().filter_map(|host| self.view(host)).any(needs))
     }
 
-    /// Whether a node does not serve, and its unfinished recovery has stopped all others, so that none can repair it.
+    /// Whether a node does not serve, and its unfinished recovery has stopped all others, so that none can
+    /// repair it.
     fn has_fenced_all(&self, n: usize) -> bool {
         let start = |host: usize| self.history.start_of(self.hosts[host].timeline);
         let is_fenced = |other: usize| self.hosts[other].is_superseded && start(other) < start(n);
         !self.is_serving(n) && self.active().into_iter().all(|other| other == n || is_fenced(other))
     }
 
-    /// Whether one of three voters refuses to start, while a power loss has left another one recovering. Both may have forgotten an
-    /// acknowledgement, so the third must not be elected (R8), and the runbook asks for a recovery.
+    /// Whether one of three voters refuses to start, while a power loss has left another one recovering. Both
+    /// may have forgotten an acknowledgement, so the third must not be elected (R8), and the runbook asks for
+    /// a recovery.
     fn is_needed_after_power_loss(&self, n: usize) -> bool {
         let is_recovering = |other: usize| {
             let host = &self.hosts[other];
@@ -145,7 +148,8 @@ impl Operator {
         None
     }
 
-    /// Whether the only voter of a later timeline refuses to start. It can fence no node, and the operator must not give its writes up.
+    /// Whether the only voter of a later timeline refuses to start. It can fence no node, and the operator
+    /// must not give its writes up.
     fn has_damaged_successor(&self, leader: usize) -> bool {
         let start = |n: usize| self.history.start_of(self.hosts[n].timeline);
         let damaged = self.hosts_where(|host| host.is_damaged && !host.is_retired && host.voters == 1);
@@ -167,7 +171,8 @@ impl Operator {
         self.now() > began + 2 * FENCING_TIME_MAX + SECOND || (0..self.hosts.len()).all(is_quiet)
     }
 
-    /// Removes a member whose data directory is gone, was never completed, was given up by a fork, or is beyond repair. Returns whether there is one.
+    /// Removes a member whose data directory is gone, was never completed, was given up by a fork, or is
+    /// beyond repair. Returns whether there is one.
     fn remove_lost_member(&mut self, leader: usize, view: &RaftView) -> bool {
         let is_lost = |n: &usize| {
             let host = &self.hosts[*n];

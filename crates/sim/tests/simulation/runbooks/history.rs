@@ -1,7 +1,8 @@
 //! The acknowledged writes, and the checkers `no-lost-ack`, `honest-rpo`, `one-writer` and `tokens-grow`.
 //!
-//! The checkers do not use the order that the nodes give their timelines. The *epoch* of a timeline is the time at which it first
-//! appeared, or at which a fork command last reported success on it. The latest epoch is the one that the operator expects to win.
+//! The checkers do not use the order that the nodes give their timelines. The *epoch* of a timeline is the
+//! time at which it first appeared, or at which a fork command last reported success on it. The latest epoch
+//! is the one that the operator expects to win.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,7 +12,8 @@ use quorate_sim::checkers::{Promise, Violation};
 
 use super::hosts::name;
 
-/// Of two nodes with different histories, one must stop serving within this time after they can reach each other.
+/// Of two nodes with different histories, one must stop serving within this time after they can reach each
+/// other.
 pub(super) const FENCING_TIME_MAX: Duration = Duration::from_secs(4);
 
 pub(super) type WriteId = u16;
@@ -71,7 +73,8 @@ pub(super) struct History {
     pub(super) listed: BTreeSet<WriteId>,
     /// The writes that were on a disk when it was given up or damaged.
     pub(super) given_up: BTreeSet<WriteId>,
-    /// A recovery or a restore is under way. Its timeline needs the consent of neither the standby nor the arbiter.
+    /// A recovery or a restore is under way. Its timeline needs the consent of neither the standby nor the
+    /// arbiter.
     pub(super) is_forcing: bool,
     has_arbiter: bool,
     last_id: WriteId,
@@ -157,7 +160,8 @@ impl History {
         self.rivals.retain(|pair, _| !pair.contains(&host));
     }
 
-    /// Volumes were reverted, which may abandon writes without starting a timeline. See [`Revert`] for the exceptions.
+    /// Volumes were reverted, which may abandon writes without starting a timeline. See [`Revert`] for the
+    /// exceptions.
     pub(super) fn begin_revert(&mut self, kept: BTreeSet<WriteId>, intact: Option<TimelineId>) {
         self.revert = Some(Revert { kept, intact });
     }
@@ -199,7 +203,8 @@ impl History {
         let is_missing_from = |later: Option<&Write>, write: &Write| {
             later.is_some_and(|later| write.acknowledged <= later.sent && !later.follows(write))
         };
-        // The bytes of a truncated entry stay in its segment, so they prove nothing if the node has served without it.
+        // The bytes of a truncated entry stay in its segment, so they prove nothing if the node has served
+        // without it.
         let is_dropped =
             |write: &Write| !on_disk.contains(&write.id) || is_missing_from(self.latest(host), write);
 
@@ -256,7 +261,8 @@ impl History {
             self.abandoned.insert(earlier.id);
             return;
         }
-        // Without an arbiter, a region cannot know that it was removed. Another standby has confirmed the write, which must be listed.
+        // Without an arbiter, a region cannot know that it was removed. Another standby has confirmed the
+        // write, which must be listed.
         let removal = self.removals.get(&(write.host, earlier.timeline));
         if is_lost && !self.has_arbiter && removal.is_some_and(|at| *at < earlier.sent) {
             self.confirmed.remove(&earlier.id);
@@ -299,13 +305,15 @@ impl History {
         let since = *self.rivals.entry(pair).or_insert(self.now);
         if write.sent.min(rival.sent) > since + FENCING_TIME_MAX {
             let what = format!(
-                "{write} and {rival} are in different histories, and their hosts have reached each other since {since:?}"
+                "{write} and {rival} are in different histories, and their hosts have reached each other \
+                 since {since:?}"
             );
             self.report(Promise::OneWriter, &what);
         }
     }
 
-    /// Checks the writes that the healed cluster lacks. `member` is one of its hosts, and `holder` finds one that has stored a write.
+    /// Checks the writes that the healed cluster lacks. `member` is one of its hosts, and `holder` finds one
+    /// that has stored a write.
     pub(super) fn check_lost_writes(&mut self, member: usize, holder: impl Fn(WriteId) -> Option<usize>) {
         let at = self.latest[&member];
         let (last, last_epoch) = (&self.writes[at], self.write_epochs[at]);

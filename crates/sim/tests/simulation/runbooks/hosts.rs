@@ -34,8 +34,8 @@ pub(super) struct Host {
     pub(super) voters: usize,
     /// The writes that were found in its files.
     pub(super) has_stored: BTreeSet<WriteId>,
-    /// The writes on its reverted volume that were acknowledged only after the copy, and that it has not served since. The node cannot
-    /// tell them from entries that were never committed.
+    /// The writes on its reverted volume that were acknowledged only after the copy, and that it has not
+    /// served since. The node cannot tell them from entries that were never committed.
     pub(super) pending_in_copy: BTreeSet<WriteId>,
     /// A rewind has emptied its log, and it has not caught up since.
     was_emptied: bool,
@@ -46,7 +46,8 @@ pub(super) struct Host {
     pub(super) error: Option<String>,
     /// The operator has tried to remove it, or it has joined so recently that a fork may lack it.
     pub(super) may_be_removed: bool,
-    /// A fork has given it up, or it has another history than the cluster. It never starts again, even if a later fork lists it.
+    /// A fork has given it up, or it has another history than the cluster. It never starts again, even if a
+    /// later fork lists it.
     pub(super) is_superseded: bool,
     /// Its volume was reverted, or a revert of others may have abandoned its history.
     pub(super) was_in_revert: bool,
@@ -228,7 +229,8 @@ impl Operator {
             if std::mem::replace(&mut host.timeline, timeline) != timeline {
                 self.history.observe(timeline);
                 self.note(format!("{} is node {id} on {timeline}", name(n)));
-                // A random time would rarely fall into a fork or a join. The founder gets its first copy once it has written.
+                // A random time would rarely fall into a fork or a join. The founder gets its first copy once
+                // it has written.
                 if self.hosts.len() > 1 {
                     self.copy_volumes(&self.active());
                 }
@@ -294,7 +296,8 @@ impl Operator {
             let (host, serves) = (&self.hosts[n], self.is_serving(n));
             let state = match self.view(n) {
                 Some(RaftView { term, leader, last, committed, voters, members, .. }) => format!(
-                    "term {term:x}, leader {leader:?}, committed {committed} of {last}, voters {voters:?} of {:?}, serves: {serves}",
+                    "term {term:x}, leader {leader:?}, committed {committed} of {last}, voters {voters:?} of \
+                     {:?}, serves: {serves}",
                     members.keys()
                 ),
                 None => if self.is_running(n) { "starting" } else { "down" }.to_owned(),

@@ -1,6 +1,8 @@
-//! A simulated operator, who runs three to six procedures of `docs/operations/runbooks` while nodes, links and files fail.
+//! A simulated operator, who runs three to six procedures of `docs/operations/runbooks` while nodes, links
+//! and files fail.
 //!
-//! The cluster need not heal between two procedures, so a command may reach a node with a stale view, or one that was deposed.
+//! The cluster need not heal between two procedures, so a command may reach a node with a stale view, or one
+//! that was deposed.
 //!
 //! - `hosts`: the machines, and their service manager.
 //! - `procedures`, `forks`: the runbooks. Those of `forks` start a timeline.
@@ -41,7 +43,8 @@ use faults::Faults;
 use history::History;
 use hosts::Host;
 
-/// Messages, timers and disk operations take a multiple of this. It is coarse because a run lasts for minutes.
+/// Messages, timers and disk operations take a multiple of this. It is coarse because a run lasts for
+/// minutes.
 const TICK: Duration = Duration::from_millis(4);
 /// How often clients, faults and the service manager act.
 const STEP: Duration = Duration::from_millis(12);

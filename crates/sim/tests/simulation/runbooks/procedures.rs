@@ -60,7 +60,8 @@ impl Operator {
         let primary = self.primary;
         steps(self);
         self.is_healed = false;
-        // With an arbiter the primary changes by itself, so the operator may not know which region to remove after an outage.
+        // With an arbiter the primary changes by itself, so the operator may not know which region to remove
+        // after an outage.
         if self.arbiter.is_some() && self.primary != primary && self.rng.bool() {
             self.note("--- remove a region".to_owned());
             self.remove_region();
@@ -78,7 +79,8 @@ impl Operator {
         self.is_healed && self.active().iter().all(|n| !self.hosts[*n].is_damaged)
     }
 
-    /// Runs a command at one of `hosts`, and sometimes at a second one at the same time. Returns the host and its reply on success.
+    /// Runs a command at one of `hosts`, and sometimes at a second one at the same time. Returns the host and
+    /// its reply on success.
     pub(super) fn attempt(&mut self, hosts: &[usize], line: &str) -> Option<(usize, Value)> {
         let (first, n) = (self.pick_running(hosts)?, self.pick_running(hosts)?);
         let _concurrent = self.one_in(5).then(|| self.send_command(first, line));
@@ -111,7 +113,8 @@ impl Operator {
         self.faults.is_enabled = had_faults;
     }
 
-    /// The nodes of a region fail one after the other, a file is damaged, and they return one after the other.
+    /// The nodes of a region fail one after the other, a file is damaged, and they return one after the
+    /// other.
     fn restart_after_outage(&mut self) {
         self.heal_first();
         let region = if self.region(other(self.primary)).len() >= 3 && self.one_in(3) {
@@ -148,7 +151,8 @@ impl Operator {
         let Some((id, _)) = self.hosts[n].member else { return };
         self.lose_disk(n);
         if self.one_in(3) {
-            // The service manager starts the node before the operator arrives. It must not create a second cluster.
+            // The service manager starts the node before the operator arrives. It must not create a second
+            // cluster.
             (self.hosts[n].line.join, self.hosts[n].line.bootstrap_mode) =
                 (Vec::new(), BootstrapMode::Guarded);
             self.start(n);
@@ -227,7 +231,8 @@ impl Operator {
             .for_each(|through| self.join(other(self.primary), count, through));
     }
 
-    /// Removes the standby, which may be unreachable. Or asks the wrong region, which may take itself for the primary.
+    /// Removes the standby, which may be unreachable. Or asks the wrong region, which may take itself for the
+    /// primary.
     fn remove_region(&mut self) {
         let kept = if self.rng.bool() { self.primary } else { other(self.primary) };
         let (hosts, removed) = (self.region(kept), self.region(other(kept)));

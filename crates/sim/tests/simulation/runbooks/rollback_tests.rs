@@ -1,4 +1,5 @@
-//! The shortest sequences in which reverted volumes meet nodes that have another history. Each fails with an injected bug.
+//! The shortest sequences in which reverted volumes meet nodes that have another history. Each fails with an
+//! injected bug.
 
 use std::panic::catch_unwind;
 use std::path::Path;
@@ -113,7 +114,8 @@ impl Operator {
         let has_stopped =
             |it: &Self| it.hosts[n].is_superseded && it.hosts[n].restart_at.is_none() && !it.is_running(n);
         assert!(self.run_until(10 * SECOND, has_stopped), "{}", self.describe());
-        // The stopped node may have told the others that they are older copies. They elect no leader until they have caught up.
+        // The stopped node may have told the others that they are older copies. They elect no leader until
+        // they have caught up.
         let is_distrusted = |it: &Self, n: usize| {
             it.hosts[n].sim.with_cluster(&it.world, |cluster| cluster.consensus().identity().is_distrusted())
         };
@@ -233,8 +235,9 @@ fn the_first_node_from_before_the_others_joined_stops_and_lists_its_writes(prove
     prove(|| scenario(false), &[Bug::LeaderHistoryUnchecked]);
 }
 
-/// Node 0 is the only voter while `alone` runs. Then the hosts 3 and 4 join, and acknowledge the returned write. Node 0 is reverted to
-/// before all this while the others restart, so that nobody knows what it has acknowledged.
+/// Node 0 is the only voter while `alone` runs. Then the hosts 3 and 4 join, and acknowledge the returned
+/// write. Node 0 is reverted to before all this while the others restart, so that nobody knows what it has
+/// acknowledged.
 fn revert_former_only_voter(
     it: &mut Operator,
     alone: fn(&mut Operator),
@@ -409,7 +412,8 @@ fn the_only_voter_of_a_copy_waits_once_it_has_met_a_later_leader(prove: Proof) {
 }
 
 fn a_term_with_two_leaders_crashes_no_node(prove: Proof) {
-    /// Returns the first leader of a term, which is down, and the second one. The voter that elected both was reverted in between.
+    /// Returns the first leader of a term, which is down, and the second one. The voter that elected both was
+    /// reverted in between.
     fn try_to_elect_twice(first_writes: bool, delay: u32) -> Option<(Operator, usize, usize)> {
         let mut it = cluster(3, 0, &[]);
         let [old, followers @ ..] = it.leader_first();
@@ -475,7 +479,8 @@ fn a_heartbeat_truncates_no_committed_entry(prove: Proof) {
         it.fail_over_to(2);
         it.fail_over_to(1);
 
-        // Without new entries the leader sends only heartbeats, which name the last entry that node 0 has acknowledged.
+        // Without new entries the leader sends only heartbeats, which name the last entry that node 0 has
+        // acknowledged.
         it.pause_clients(&[0, 1, 2]);
         it.run_for(2 * SECOND);
         let acknowledged = it.view(0).expect("it runs").last;
@@ -504,11 +509,13 @@ fn a_heartbeat_truncates_no_committed_entry(prove: Proof) {
 }
 
 fn a_follower_keeps_no_commit_index_of_another_history(prove: Proof) {
-    /// One node leads the same term in two histories, and the follower has a message of the first, but none of its entries.
-    /// Returns the leader and the follower, unless another node or term has won the second election.
+    /// One node leads the same term in two histories, and the follower has a message of the first, but none
+    /// of its entries. Returns the leader and the follower, unless another node or term has won the second
+    /// election.
     fn try_to_lead_twice(delay: u32) -> Option<(Operator, usize, usize)> {
         let mut it = cluster(3, 0, &[]);
-        // The former leader is the follower, because after a restart it would always be the first to campaign.
+        // The former leader is the follower, because after a restart it would always be the first to
+        // campaign.
         let [follower, a, b] = it.leader_first();
         it.run_for(delay * 20 * MS);
         it.kill(follower);
@@ -587,7 +594,8 @@ fn compact(it: &mut Operator, hosts: &[usize]) {
     assert!(has_compacted, "{}", it.describe());
 }
 
-/// All nodes but the last are reverted while it is down. Returns a write that only it has, and one that all have.
+/// All nodes but the last are reverted while it is down. Returns a write that only it has, and one that all
+/// have.
 fn abandon_last_node(it: &mut Operator, restarts: usize) -> (WriteId, WriteId) {
     let last = it.hosts.len() - 1;
     let others = Vec::from_iter(0..last);
@@ -629,7 +637,8 @@ fn compacted_fork() -> (Operator, WriteId, WriteId) {
     let (abandoned, common) = abandon_last_node(&mut it, 0);
     it.run_for(8 * SECOND);
 
-    // The log is now longer than the abandoned one. Either node may lead later, so both must compact that far.
+    // The log is now longer than the abandoned one. Either node may lead later, so both must compact that
+    // far.
     compact(&mut it, &[0, 1]);
 
     it.run_for(SECOND);

@@ -25,7 +25,8 @@ fn a_takeover_does_not_detach_a_recovered_node() {
     run(62);
 }
 
-/// In this seed, a node is reverted to before a recovery. It then gets a snapshot in which it is the only voter.
+/// In this seed, a node is reverted to before a recovery. It then gets a snapshot in which it is the only
+/// voter.
 #[test]
 fn an_old_snapshot_does_not_let_a_reverted_node_elect_itself() {
     run(191);
@@ -50,7 +51,8 @@ fn cluster(east: usize, has_arbiter: bool) -> Operator {
     operator
 }
 
-/// Hosts 0 (east) and 1 (west) without an arbiter. They are cut off from each other, and west has run the command `fork`.
+/// Hosts 0 (east) and 1 (west) without an arbiter. They are cut off from each other, and west has run the
+/// command `fork`.
 fn two_writers(fork: &str) -> Operator {
     let mut operator = cluster(1, false);
     operator.cut_off(&[1], true);

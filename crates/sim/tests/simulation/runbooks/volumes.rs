@@ -1,7 +1,7 @@
 //! Copies the volumes of nodes at any time, and later reverts one, several or all nodes to such copies.
 //!
-//! A copy may be from an earlier timeline, from a history that was abandoned, or of a member that was replaced since. [`Risk`] says what a
-//! revert may lose.
+//! A copy may be from an earlier timeline, from a history that was abandoned, or of a member that was
+//! replaced since. [`Risk`] says what a revert may lose.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -38,9 +38,11 @@ pub(super) struct VolumeCopy {
 /// What a revert may lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Risk {
-    /// Nothing. It affects a minority of the voters, and the other members know a later start of each of them.
+    /// Nothing. It affects a minority of the voters, and the other members know a later start of each of
+    /// them.
     Nothing,
-    /// Nothing of the current timeline, for the same reasons. But the copies may serve on an earlier one until they are fenced.
+    /// Nothing of the current timeline, for the same reasons. But the copies may serve on an earlier one
+    /// until they are fenced.
     OtherTimelines,
     /// The writes that a copy lacks. No node that has them may drop them.
     LaterWrites,
@@ -50,8 +52,8 @@ fn start_count(cluster: &Cluster) -> u64 {
     cluster.consensus().identity().start()
 }
 
-/// The writes that each copy has, and that were acknowledged by then. The entry of a pending write may have had no effect: if it meets
-/// a lock, the write is proposed again.
+/// The writes that each copy has, and that were acknowledged by then. The entry of a pending write may have
+/// had no effect: if it meets a lock, the write is proposed again.
 fn writes_in_all(copies: &[(usize, Rc<VolumeCopy>)]) -> BTreeSet<WriteId> {
     copies
         .iter()
@@ -61,7 +63,8 @@ fn writes_in_all(copies: &[(usize, Rc<VolumeCopy>)]) -> BTreeSet<WriteId> {
 }
 
 impl Operator {
-    /// Copies volumes at the same moment, whatever their nodes are doing. Leaves out those that are damaged or have no member.
+    /// Copies volumes at the same moment, whatever their nodes are doing. Leaves out those that are damaged
+    /// or have no member.
     pub(super) fn copy_volumes(&mut self, hosts: &[usize]) {
         for &n in hosts {
             if self.hosts[n].is_damaged || self.hosts[n].member.is_none() {
@@ -128,7 +131,8 @@ impl Operator {
             self.heal();
         }
 
-        // Copies from before a fork are a small share of all. The nodes that the fork has given up have them too.
+        // Copies from before a fork are a small share of all. The nodes that the fork has given up have them
+        // too.
         let current = self.current_timeline();
         let is_before_fork = |copy: &VolumeCopy| copy.timeline != current;
         let forked =
@@ -219,7 +223,8 @@ impl Operator {
         }
     }
 
-    /// Each node must keep or list its acknowledged writes, even if it has stopped or a recovery has set it aside.
+    /// Each node must keep or list its acknowledged writes, even if it has stopped or a recovery has set it
+    /// aside.
     pub(super) fn check_kept_writes(&mut self) {
         let on_disks = Vec::from_iter((0..self.hosts.len()).map(|n| self.read_disk(n)));
         for (n, stored) in on_disks.iter().enumerate() {
@@ -264,7 +269,8 @@ impl Operator {
         self.wait(3000..4000);
     }
 
-    /// Picks a copy for each host that has one: the first, the last, the one nearest to a common time, or any.
+    /// Picks a copy for each host that has one: the first, the last, the one nearest to a common time, or
+    /// any.
     fn choose_copies(
         &mut self,
         hosts: &[usize],

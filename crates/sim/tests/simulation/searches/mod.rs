@@ -1,6 +1,7 @@
-//! The search workload: clients write documents and search them through all nodes, while the index is dropped and created again and its
-//! database is swapped. [`check_searches`] compares each search with the writes. An *audit* reads a page of results and all keys in one
-//! transaction or script, and is compared exactly. `requests` has the command lines.
+//! The search workload: clients write documents and search them through all nodes, while the index is dropped
+//! and created again and its database is swapped. [`check_searches`] compares each search with the writes. An
+//! *audit* reads a page of results and all keys in one transaction or script, and is compared exactly.
+//! `requests` has the command lines.
 
 mod requests;
 
@@ -73,7 +74,8 @@ fn create() -> Vec<String> {
 }
 
 impl Searches {
-    /// A client pauses for up to `pause_ms` between requests. `drift` bounds the error of expiry times, if anything does.
+    /// A client pauses for up to `pause_ms` between requests. `drift` bounds the error of expiry times, if
+    /// anything does.
     pub(crate) fn new(seed: u64, pause_ms: u32, drift: Option<Duration>) -> Self {
         let empty = |keys| GroupWrite { keys, end: Some(Duration::ZERO), ..GroupWrite::default() };
         Self {
@@ -94,7 +96,8 @@ impl Searches {
         let now = cluster.now();
         if more && self.clients.len() < CLIENTS && self.rng.u8(..10) == 0 {
             let node = self.rng.choice(Vec::from_iter(cluster.data_nodes())).expect("a node has data");
-            // After a successful read the node is ready, so it will not refuse only the start of a transaction.
+            // After a successful read the node is ready, so it will not refuse only the start of a
+            // transaction.
             let (mut connection, lines) =
                 (cluster.connect(node), vec![format!("SELECT {DB}"), "EXISTS d:0".to_owned()]);
             send(&mut connection, &lines);
@@ -232,7 +235,8 @@ impl Searches {
         Ok(())
     }
 
-    /// The final check, on a healthy cluster. Each node that hosts all logs must answer, and its pages must be those of all keys.
+    /// The final check, on a healthy cluster. Each node that hosts all logs must answer, and its pages must
+    /// be those of all keys.
     pub(crate) fn verify(&mut self, cluster: &mut SimCluster) -> Result<(), String> {
         self.check()?;
         let deadline = cluster.now() + FINAL_MAX;
@@ -283,7 +287,8 @@ fn all_results(reply: &Value) -> Option<Documents> {
     (found.len() == rows.len() && found.len() == total).then_some(found)
 }
 
-/// Compares the page of an audit with its keys, and returns those. Ties are in the order of their keys, so all nodes have the same pages.
+/// Compares the page of an audit with its keys, and returns those. Ties are in the order of their keys, so
+/// all nodes have the same pages.
 fn check_audit(reply: &Value, filter: Filter, offset: usize) -> Result<Documents, String> {
     let (page, keys) = reply.as_array().and_then(<[Value]>::split_first).ok_or("an audit is malformed")?;
     let all = Documents::from_iter(

@@ -1,4 +1,5 @@
-//! The command lines of the search workload, and the parsing of their replies. The words of a line are separated by spaces.
+//! The command lines of the search workload, and the parsing of their replies. The words of a line are
+//! separated by spaces.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,7 +13,8 @@ pub(super) const DB: usize = 5;
 pub(super) const OTHER_DB: usize = 6;
 /// The keys are `d:0` to `d:9`, so their names sort as their numbers do.
 pub(super) const KEYS: usize = 10;
-/// The keys that are written together. Only single keys get a TTL, because each log expires keys by its own time.
+/// The keys that are written together. Only single keys get a TTL, because each log expires keys by its own
+/// time.
 pub(super) const GROUPS: [Range<usize>; 6] = [0..3, 3..5, 5..7, 7..8, 8..9, 9..KEYS];
 /// The number of colors and of sizes. It is small, so that sorting has ties.
 const VALUES: u64 = 3;

@@ -1,4 +1,5 @@
-//! The cluster client of the crate `redis`: see `tests/clients/test_cluster_mode_clients.py`. `../rust-1.7` builds it with version 1.7.
+//! The cluster client of the crate `redis`: see `tests/clients/test_cluster_mode_clients.py`. `../rust-1.7`
+//! builds it with version 1.7.
 
 use std::time::Duration;
 use std::{env, io};

@@ -4,7 +4,8 @@ use std::ops::Range;
 
 const HIGH_SURROGATES: Range<u16> = 0xd800..0xdc00;
 
-/// Decodes the escape at the start of `text`. Returns its character and its length, or `None` if it is invalid.
+/// Decodes the escape at the start of `text`. Returns its character and its length, or `None` if it is
+/// invalid.
 ///
 /// Both kinds of quotes may be escaped in any string, as in cluster version 8.
 pub(super) fn decode(text: &[u8]) -> Option<(char, usize)> {

@@ -1,4 +1,5 @@
-//! JSONPath in Redis's dialect, and legacy paths. `parse` has the grammar, `evaluate` finds the matches, and `steps` limits the work.
+//! JSONPath in Redis's dialect, and legacy paths. `parse` has the grammar, `evaluate` finds the matches, and
+//! `steps` limits the work.
 
 mod escapes;
 mod evaluate;
@@ -110,7 +111,8 @@ impl<'a> Path<'a> {
     }
 }
 
-/// Whether a path certainly has at most one match, which one lookup per level finds. It does not parse the path.
+/// Whether a path certainly has at most one match, which one lookup per level finds. It does not parse the
+/// path.
 pub fn is_simple_path(text: &[u8]) -> bool {
     let (mut quote, mut in_brackets, mut bytes) = (None, false, text.iter().copied().peekable());
     while let Some(byte) = bytes.next() {

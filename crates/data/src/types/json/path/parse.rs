@@ -33,7 +33,8 @@ impl<'a> Path<'a> {
         Self::parse_within(text, Dialect::Rfc9535, &mut Steps::default())
     }
 
-    /// Parses a path of a search index. A definition from cluster version 8 may have an escape that RFC 9535 lacks, and keeps its meaning.
+    /// Parses a path of a search index. A definition from cluster version 8 may have an escape that RFC 9535
+    /// lacks, and keeps its meaning.
     pub fn parse_indexed(text: &'a [u8], steps: &mut Steps) -> Result<Self> {
         Self::parse_within(text, Dialect::Rfc9535, steps)
             .or_else(|_| Self::parse_within(text, Dialect::Version8, steps))
@@ -261,7 +262,8 @@ impl<'a> Parser<'a, '_> {
                 Ok(Filter::Exists(left))
             };
         };
-        // A regular expression decodes its own escapes. It has more of them, and `\b` is a word boundary there.
+        // A regular expression decodes its own escapes. It has more of them, and `\b` is a word boundary
+        // there.
         let right = self.operand(if operator == "=~" { Dialect::Version8 } else { self.dialect })?;
         Ok(match operator {
             "==" => Filter::Compare(left, Comparison::Equal, right),

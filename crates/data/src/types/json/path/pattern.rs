@@ -6,7 +6,8 @@ use super::super::Result;
 use super::Steps;
 
 const PATTERN_BYTES_MAX: usize = 4096;
-/// Limits for the size of the compiled automaton. The first one that suffices determines the cost of matching a byte.
+/// Limits for the size of the compiled automaton. The first one that suffices determines the cost of matching
+/// a byte.
 const SIZE_CLASSES: [usize; 5] = [1 << 10, 1 << 12, 1 << 14, 1 << 16, 1 << 18];
 
 pub(in super::super) struct Pattern {

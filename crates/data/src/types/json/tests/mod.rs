@@ -76,7 +76,8 @@ fn compare_with_model(seed: u64) -> usize {
     changes
 }
 
-/// Runs a write. A copy from a snapshot must need the same steps, and the recorded changes must give the same document.
+/// Runs a write. A copy from a snapshot must need the same steps, and the recorded changes must give the same
+/// document.
 fn write_and_cross_check(old: &Document, path: &Path<'_>, write: &Write) -> Option<Option<Document>> {
     let fields = Vec::from_iter((0..old.field_count()).flat_map(|start| old.fields_from(start).next()));
     let mut copy = from_fields(fields.iter().map(|field| &**field)).unwrap();

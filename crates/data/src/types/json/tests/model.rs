@@ -1,4 +1,5 @@
-//! A plain model of values, paths and writes, with random instances. It shares no code with the implementation.
+//! A plain model of values, paths and writes, with random instances. It shares no code with the
+//! implementation.
 
 use crate::random::Random;
 

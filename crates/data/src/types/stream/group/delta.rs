@@ -27,7 +27,8 @@ fn put(out: &mut Vec<u8>, kind: u8, name: &[u8], fields: impl FnOnce(&mut Vec<u8
 }
 
 impl Stream {
-    /// What [`Self::apply_group_delta`] needs to give `old` the consumer groups of this stream. Empty if they are equal.
+    /// What [`Self::apply_group_delta`] needs to give `old` the consumer groups of this stream. Empty if they
+    /// are equal.
     #[must_use]
     pub fn group_delta_from(&self, old: &Self) -> Vec<u8> {
         let (mut out, none) = (Vec::new(), Tree::new());

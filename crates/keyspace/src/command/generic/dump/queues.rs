@@ -1,7 +1,7 @@
 //! `RESTORE` of a queue: which user each `CALL` job belongs to afterwards.
 //!
-//! A payload names the owners, and any client can forge one. So the restoring user gets no permission that it lacks, and no job gets the
-//! permissions of the restoring user unless it belonged to a user of that name:
+//! A payload names the owners, and any client can forge one. So the restoring user gets no permission that it
+//! lacks, and no job gets the permissions of the restoring user unless it belonged to a user of that name:
 //!
 //! | owner in the payload | restoring user | result |
 //! |---|---|---|
@@ -28,7 +28,8 @@ use crate::state::observers::events::NotifyFlags;
 const DELETED_USER: u64 = u64::MAX - 1;
 
 const OTHER_OWNER: CommandError = CommandError::fixed(
-    "NOPERM the queue has CALL jobs of another user: restoring them requires the permission to run ACL SETUSER",
+    "NOPERM the queue has CALL jobs of another user: restoring them requires the permission to run ACL \
+     SETUSER",
 );
 
 /// The queue of a payload, with its `CALL` jobs assigned to users of this cluster.
@@ -47,8 +48,9 @@ pub(super) fn admit(ctx: &mut WriteCtx<'_>, queue: PortableQueue<'_>) -> Result<
     Ok(Value::Queue(Box::new(queue)))
 }
 
-/// `RESTORE key 0 payload MERGE base [EXCEPT number,...] [CANCELLED number,...]`: applies the changes of jobs from `base` to `payload`.
-/// The key keeps its settings and its TTL.
+/// `RESTORE key 0 payload MERGE base [EXCEPT number,...] [CANCELLED
+/// number,...]`: applies the changes of jobs from `base` to `payload`. The key keeps its settings and its
+/// TTL.
 pub(super) fn merge(
     ctx: &mut WriteCtx<'_>,
     base: PortableQueue<'_>,

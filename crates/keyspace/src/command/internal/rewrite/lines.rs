@@ -1,4 +1,5 @@
-//! Rewrites a multi-key command on elements as one command per shard, so that the cost does not depend on the size of the values.
+//! Rewrites a multi-key command on elements as one command per shard, so that the cost does not depend on the
+//! size of the values.
 
 use quorate_data::types::list::End;
 use quorate_data::value::Value;
@@ -21,7 +22,8 @@ impl WriteCtx<'_> {
 }
 
 impl Keyspace {
-    /// Rewrites a cross-shard command as ordinary commands for each shard. Returns false if it has no such form.
+    /// Rewrites a cross-shard command as ordinary commands for each shard. Returns false if it has no such
+    /// form.
     pub(super) fn put_lines(&mut self, done: &ExecutedCommand<'_>) -> bool {
         let own = self
             .access_set
@@ -51,7 +53,8 @@ impl Keyspace {
         true
     }
 
-    /// Rewrites a list move as a pop and a push. The element is read from its new position in the destination.
+    /// Rewrites a list move as a pop and a push. The element is read from its new position in the
+    /// destination.
     fn put_move(&mut self, done: &ExecutedCommand<'_>, from: End, to: End) {
         let (source, destination) = (done.args[1], done.args[2]);
         let record = self.live(done.db, self.hash(destination), destination);

@@ -1,5 +1,5 @@
-//! Rewrites a command that ran in a [`Workspace`](crate::Workspace) as steps: command lines that each shard executes alone, with the same
-//! effect.
+//! Rewrites a command that ran in a [`Workspace`](crate::Workspace) as steps: command lines that each shard
+//! executes alone, with the same effect.
 //!
 //! | the command | its steps |
 //! |---|---|
@@ -190,7 +190,8 @@ impl Keyspace {
         }
     }
 
-    /// Emits `\0by` before a command that stores or checks its user, or whose user an operator may ask for (`restore --deletions`).
+    /// Emits `\0by` before a command that stores or checks its user, or whose user an operator may ask for
+    /// (`restore --deletions`).
     fn put_caller(&mut self, shard: usize, done: &ExecutedCommand<'_>) {
         if done.command.has(Props::NEEDS_USER)
             || done.command.has(Props::NEEDS_OWNER) && self.level().owns_sessions
@@ -221,7 +222,8 @@ impl Keyspace {
         put_result_step(steps, self.meta.last_token, number, done);
     }
 
-    /// In a workspace, adds the step that appends a change to its capture target. None is needed if the key and the target share a shard.
+    /// In a workspace, adds the step that appends a change to its capture target. None is needed if the key
+    /// and the target share a shard.
     pub(crate) fn put_captured_change(&mut self, capture: &Capture, of_key: &[u8], words: &[&[u8]]) {
         let (from, to) = (self.shard_of(of_key), self.shard_of(&capture.key));
         let Some(access_set) = &mut self.access_set else { return };
@@ -254,7 +256,8 @@ impl Keyspace {
         self.access_set.as_ref().map_or(0, |access_set| access_set.slot_map.shard_of(key))
     }
 
-    /// Ends the cache leases of keys that a command named but did not change, with steps that name them and change nothing either.
+    /// Ends the cache leases of keys that a command named but did not change, with steps that name them and
+    /// change nothing either.
     fn put_lease_ends(&mut self, done: &ExecutedCommand<'_>, changed: &[DbKey]) {
         for (db, key) in changed {
             if self.meta.leases.get(*db, key).is_none() {

@@ -1,4 +1,5 @@
-//! Rewrites a command as the final values of its keys (`\0put` and `\0gone`), with their keyspace notifications.
+//! Rewrites a command as the final values of its keys (`\0put` and `\0gone`), with their keyspace
+//! notifications.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -86,8 +87,8 @@ fn changed<'a>(done: &ExecutedCommand<'a>) -> Vec<Changed<'a>> {
     all
 }
 
-/// `\0put key deadline value [event ...]`: stores the value that a cross-shard command produced, with its expiry time in Unix milliseconds
-/// or 0, and publishes the events.
+/// `\0put key deadline value [event ...]`: stores the value that a cross-shard command produced, with its
+/// expiry time in Unix milliseconds or 0, and publishes the events.
 pub(crate) fn put(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, notifications) = (ctx.arg(1), &ctx.args[4..]);
     let deadline = parse_i64(ctx.arg(2)).and_then(|ms| u64::try_from(ms).ok());

@@ -1,7 +1,7 @@
 //! Excerpts: small values that stand in for remote ones during one command on several shards.
 //!
-//! The steps of such a command must not contain what it leaves of an excerpt. They either are command lines, which each shard executes on the
-//! real value, or replace the value entirely.
+//! The steps of such a command must not contain what it leaves of an excerpt. They either are command lines,
+//! which each shard executes on the real value, or replace the value entirely.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,8 @@ use crate::state::observers::change_capture::{CaptureTarget, VALUE_BYTES_MAX};
 use crate::state::snapshots::contents::put_whole;
 use crate::state::transactions::remote_keys::messages::{Answer, Part};
 
-/// The part that a command needs of the key at a position, which it accesses with these flags. `None` means the whole value.
+/// The part that a command needs of the key at a position, which it accesses with these flags. `None` means
+/// the whole value.
 fn part_at(command: &Command, args: &[&[u8]], at: usize, flags: KeyFlags) -> Option<Part> {
     let ignores_contents = flags == KeyFlags::RO
         || flags.intersects(KeyFlags::OW | KeyFlags::RM) && !flags.contains(KeyFlags::ACCESS);
@@ -38,7 +39,8 @@ fn part_at(command: &Command, args: &[&[u8]], at: usize, flags: KeyFlags) -> Opt
     }
 }
 
-/// The number of elements that a multi-key pop takes at most. A command with a wrong count fails before it looks at its keys.
+/// The number of elements that a multi-key pop takes at most. A command with a wrong count fails before it
+/// looks at its keys.
 fn pop_count(command: &Command, args: &[&[u8]]) -> usize {
     match args {
         [.., word, count]
@@ -61,7 +63,8 @@ fn placeholder(value: &Value) -> Value {
 }
 
 impl Keyspace {
-    /// On the gateway node: the part that a command needs of each remote key, and the remote keys that it needs whole.
+    /// On the gateway node: the part that a command needs of each remote key, and the remote keys that it
+    /// needs whole.
     pub(super) fn parts_for<'a>(
         &self,
         command: &Command,
@@ -100,8 +103,8 @@ impl Keyspace {
             .map(|capture| capture.into)
     }
 
-    /// Whether a change stream may record what remains of a value after the elements of its excerpt are removed. The gateway node records
-    /// no value for an excerpt.
+    /// Whether a change stream may record what remains of a value after the elements of its excerpt are
+    /// removed. The gateway node records no value for an excerpt.
     fn may_capture_rest(&self, db: usize, key: &[u8], value: &Value, excerpt: &[u8]) -> bool {
         /// No element takes more in a payload than this many times its size in an excerpt.
         const EXPANSION_MAX: usize = 16;
@@ -130,7 +133,8 @@ impl Keyspace {
         Answer::Excerpt(records)
     }
 
-    /// A collection keeps one more element than the command takes, so that it becomes empty only if the real one does.
+    /// A collection keeps one more element than the command takes, so that it becomes empty only if the real
+    /// one does.
     fn part_of(&self, db: usize, value: &Value, part: &Part) -> Option<Value> {
         let rules = &self.settings.rules;
         let ranks = |len: usize, is_front: bool, count: usize| {

@@ -18,7 +18,8 @@ fn borrowed(words: &[Vec<u8>]) -> Vec<&[u8]> {
 }
 
 impl Keyspace {
-    /// Answers calls in order. It stops once they have together exceeded a limit of one request; the gateway node sends the others again.
+    /// Answers calls in order. It stops once they have together exceeded a limit of one request; the gateway
+    /// node sends the others again.
     pub(crate) fn answer_calls(
         &mut self,
         calls: &[(messages::Call, u64)],

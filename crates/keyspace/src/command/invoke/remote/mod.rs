@@ -31,7 +31,8 @@ fn owned(args: &[&[u8]]) -> Vec<Vec<u8>> {
     args.iter().map(|arg| arg.to_vec()).collect()
 }
 
-/// Whether a command works on the keys that it names. The commands that a script or ONCE runs are invoked on their own.
+/// Whether a command works on the keys that it names. The commands that a script or ONCE runs are invoked on
+/// their own.
 fn uses_named_keys(command: &Command) -> bool {
     matches!(command.nested, Nested::None | Nested::Job | Nested::Saga)
         && matches!(command.handler, Handler::Read(_) | Handler::Write(_) | Handler::ReadOrBlock { .. })
@@ -43,8 +44,8 @@ impl Keyspace {
         self.access_set.as_mut().expect("only a workspace has remote keys")
     }
 
-    /// Executes a command on remote keys by the answer of their shard. After `None` the caller executes it here: on local keys, on
-    /// excerpts, or as a guess in a run that will be discarded.
+    /// Executes a command on remote keys by the answer of their shard. After `None` the caller executes it
+    /// here: on local keys, on excerpts, or as a guess in a run that will be discarded.
     #[cold]
     pub(super) fn invoke_remote(
         &mut self,
@@ -197,7 +198,8 @@ impl Keyspace {
             return set.need_whole(whole);
         }
         let shards: BTreeSet<usize> = remote.iter().map(|key| set.slot_map.shard_of(key)).collect();
-        // The step of XREADGROUP names all its streams in a shard, and fails without one of them when a leader repeats it.
+        // The step of XREADGROUP names all its streams in a shard, and fails without one of them when a
+        // leader repeats it.
         for shard in shards.iter().filter(|_| matches!(command.effects.split, Split::Streams)) {
             let near: Vec<_> =
                 keys.iter().copied().filter(|key| set.slot_map.shard_of(key) == *shard).collect();
@@ -241,7 +243,8 @@ impl Keyspace {
         self.events.take_on_workspace();
     }
 
-    /// After a command on excerpts: makes the later calls see its writes. `lengths` has the length of each shard's steps before it.
+    /// After a command on excerpts: makes the later calls see its writes. `lengths` has the length of each
+    /// shard's steps before it.
     pub(in crate::command) fn repeat_in_later_calls(&mut self, lengths: &BTreeMap<usize, usize>) {
         let set = self.workspace_keys();
         for (shard, start) in lengths.iter().filter(|_| !is_injected(Bug::ExcerptWritesForgotten)) {

@@ -1,7 +1,7 @@
 //! QJOB: retries dead-letter jobs, cancels jobs, and pauses or resumes a queue.
 //!
-//! A job is dead-lettered when it runs out of attempts, exceeds its WITHIN time or is released with FATAL. [`Queue`] decides that and keeps
-//! such jobs, and `QINFO key LIST dead` lists them.
+//! A job is dead-lettered when it runs out of attempts, exceeds its WITHIN time or is released with FATAL.
+//! [`Queue`] decides that and keeps such jobs, and `QINFO key LIST dead` lists them.
 
 use quorate_data::error::CommandError;
 use quorate_data::types::queue::{Job, JobOutcome, Queue, Settings, State};
@@ -12,7 +12,8 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::state::requests::removal_charges::MEMBER_STEPS;
 
-/// `QJOB PAUSE|RESUME|RETRY|CANCEL|ABORT key id|* [id …]`: replies with the number of changes. RETRY requeues dead-letter jobs.
+/// `QJOB PAUSE|RESUME|RETRY|CANCEL|ABORT key id|* [id …]`: replies with the number of changes. RETRY requeues
+/// dead-letter jobs.
 pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (what, key, ids) = (ctx.arg(1), ctx.arg(2), ctx.args.get(3..).unwrap_or_default());
     let now_ms = ctx.time_ms();
@@ -23,7 +24,8 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         }
         let settings = ctx.get_queue(key)?.map(Queue::settings).unwrap_or_default();
         let changes = settings.is_paused != pauses;
-        // An existing queue can be paused when memory is short. A new one would take memory that no eviction frees.
+        // An existing queue can be paused when memory is short. A new one would take memory that no eviction
+        // frees.
         if changes && ctx.keyspace.memory_short && ctx.keyspace.level().dumps_every_type && !ctx.exists(key) {
             return Err(CommandError::OOM);
         }

@@ -51,7 +51,8 @@ pub(super) fn resolve(
     Ok(())
 }
 
-/// The number of the job that an ID names, or `None` if it counts as completed. The number of a lost job makes the dependent fail.
+/// The number of the job that an ID names, or `None` if it counts as completed. The number of a lost job
+/// makes the dependent fail.
 fn find(queue: Option<&Queue>, id: &[u8], level: &Behaviour) -> Result<Option<u64>, CommandError> {
     if let Some(job) = queue.and_then(|queue| queue.current(id, level).last()) {
         return Ok(Some(job.number));

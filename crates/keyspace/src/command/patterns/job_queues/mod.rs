@@ -1,7 +1,9 @@
-//! Job queues: QADD, QSAGA, QPOP, QSTART, QACK, QCOMPLETE, QMACK, QMCOMPLETE, QPROGRESS, QJOB, QSET, QINFO and QWAIT.
+//! Job queues: QADD, QSAGA, QPOP, QSTART, QACK, QCOMPLETE, QMACK, QMCOMPLETE, QPROGRESS, QJOB, QSET, QINFO
+//! and QWAIT.
 //!
-//! QPOP claims a job for a visibility timeout and returns a fencing token, which QACK, EXTEND and RELEASE require. A job that runs out of
-//! attempts becomes a dead-letter job: QINFO lists such jobs, and QJOB retries them.
+//! QPOP claims a job for a visibility timeout and returns a fencing token, which QACK, EXTEND and RELEASE
+//! require. A job that runs out of attempts becomes a dead-letter job: QINFO lists such jobs, and QJOB
+//! retries them.
 
 mod batches;
 mod claims;
@@ -55,14 +57,16 @@ const NO_SCHEDULE: CommandError = CommandError::fixed(
     "ERR EVERY takes milliseconds, and CRON five fields in UTC that name a time which comes",
 );
 const NO_EXTENDED_SCHEDULE: CommandError = CommandError::fixed(
-    "ERR EVERY takes milliseconds, and CRON five fields, six with seconds first, or a shorthand such as @daily, for a time that occurs",
+    "ERR EVERY takes milliseconds, and CRON five fields, six with seconds first, or a shorthand such as \
+     @daily, for a time that occurs",
 );
 const GENERATED_ID: CommandError = CommandError::fixed(
     "ERR this ID is a UID, or the generated ID of another job in the queue: give it a prefix",
 );
 const TASK_NAME_TOO_LONG: CommandError = CommandError::fixed("ERR the name of a task has at most 1024 bytes");
 const NO_ZONE: CommandError = CommandError::fixed(
-    "ERR TZ needs CRON, and takes an IANA time zone such as Europe/Berlin or a POSIX rule such as CET-1CEST,M3.5.0,M10.5.0/3",
+    "ERR TZ needs CRON, and takes an IANA time zone such as Europe/Berlin or a POSIX rule such as \
+     CET-1CEST,M3.5.0,M10.5.0/3",
 );
 const NO_PERIOD: CommandError = CommandError::fixed("ERR the period of a rate is at least 1 millisecond");
 const NEEDS_ID: CommandError = CommandError::fixed(
@@ -282,8 +286,8 @@ pub(crate) fn qack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// Handles QACK or RELEASE from a worker whose job was dead-lettered while it ran. The reply is NOCLAIM, but the worker has now finished,
-/// so the next job of that name may start. Returns false for any other token.
+/// Handles QACK or RELEASE from a worker whose job was dead-lettered while it ran. The reply is NOCLAIM, but
+/// the worker has now finished, so the next job of that name may start. Returns false for any other token.
 pub(crate) fn end_reservation(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> bool {
     let key = ctx.arg(1);
     let token = parse_i64(ctx.arg(2)).and_then(|token| u64::try_from(token).ok());
@@ -328,7 +332,8 @@ pub(crate) fn extend(ctx: &mut WriteCtx<'_>, ms: u64) -> Result<bool, CommandErr
     Ok(true)
 }
 
-/// `RELEASE key token [SILENT|FAIL|FATAL] [DELAY ms] [REASON text] [TRACE text]` for a job. Returns false if the key is not a queue.
+/// `RELEASE key token [SILENT|FAIL|FATAL] [DELAY ms] [REASON text] [TRACE text]` for a job. Returns false if
+/// the key is not a queue.
 pub(crate) fn release(ctx: &mut WriteCtx<'_>) -> Result<bool, CommandError> {
     let key = ctx.arg(1);
     if !matches!(ctx.get(key), Some(Value::Queue(_))) {
@@ -362,7 +367,8 @@ pub(crate) fn release(ctx: &mut WriteCtx<'_>) -> Result<bool, CommandError> {
     Ok(true)
 }
 
-/// `QSET key [TRIES n] [BACKOFF ms] [LIMIT n] [GROUPLIMIT n] [MAXLEN n] [KEEP n] [RETAIN ms] [RATE n ms] [GROUPRATE n ms]`
+/// `QSET key [TRIES n] [BACKOFF ms] [LIMIT n] [GROUPLIMIT n] [MAXLEN n] [KEEP n] [RETAIN ms] [RATE n ms]
+/// [GROUPRATE n ms]`
 pub(crate) fn qset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
     let mut settings = ctx.get_queue(key)?.map(Queue::settings).unwrap_or_default();

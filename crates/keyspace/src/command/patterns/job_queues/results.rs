@@ -14,7 +14,8 @@ const PROGRESS_TOO_LONG: CommandError = CommandError::fixed("ERR the progress of
 
 /// Refuses a QCOMPLETE line whose result is too long.
 ///
-/// Admission calls this too. Otherwise the other commands of a transaction would take effect although the job is not completed.
+/// Admission calls this too. Otherwise the other commands of a transaction would take effect although the job
+/// is not completed.
 pub(crate) fn check_result(args: &[&[u8]]) -> Outcome {
     args.get(3).map_or(Ok(()), |result| check_length(result))
 }

@@ -1,4 +1,5 @@
-//! The digests of `DEBUG DIGEST` and `DIGEST-VALUE`. They equal those of Redis for the same data, in any encoding.
+//! The digests of `DEBUG DIGEST` and `DIGEST-VALUE`. They equal those of Redis for the same data, in any
+//! encoding.
 
 use quorate_data::{
     collection::Collection,

@@ -36,7 +36,8 @@ enum Action {
 impl Field {
     fn parse(kind: &[u8], offset: &[u8]) -> Result<Self, CommandError> {
         const KIND: CommandError = CommandError::fixed(
-            "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.",
+            "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 \
+             is.",
         );
         let (signed, bits_max, digits) = match kind {
             [b'i', digits @ ..] => (true, 64, digits),
@@ -83,8 +84,8 @@ impl Field {
         }
     }
 
-    /// Whether Redis mistakes an underflow for an overflow. It computes the distance to the upper limit in 64 bits, which wraps around for
-    /// the lowest values.
+    /// Whether Redis mistakes an underflow for an overflow. It computes the distance to the upper limit in 64
+    /// bits, which wraps around for the lowest values.
     fn underflow_saturates_to_max(self, value: i128, by: i64) -> bool {
         let room = (self.limits().1 - value) as i64;
         self.signed && self.bits < 64 && by > room
@@ -125,7 +126,8 @@ impl Field {
     }
 }
 
-/// Parses `[GET encoding offset | [OVERFLOW how] SET encoding offset value | INCRBY encoding offset increment ...]`.
+/// Parses `[GET encoding offset | [OVERFLOW how] SET encoding offset value | INCRBY encoding offset increment
+/// ...]`.
 fn parse(mut args: &[&[u8]]) -> Result<Vec<(Field, Action)>, CommandError> {
     const OVERFLOW: CommandError = CommandError::fixed("ERR Invalid OVERFLOW type specified");
     let mut steps = Vec::new();
@@ -206,7 +208,8 @@ pub(crate) fn bitfield(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
         ctx.count_as_read(key);
     }
     reply.array(steps.len());
-    // Each operation sees the changes of earlier ones, so from the first change on they work on the stored string.
+    // Each operation sees the changes of earlier ones, so from the first change on they work on the stored
+    // string.
     let mut done = 0;
     let string = ctx.get_string(key)?;
     if string.map_or(0, |string| string.len()) >= len {

@@ -24,7 +24,8 @@ impl Unit {
     }
 }
 
-/// From `start` to `end` inclusive. Negative indexes count from the end of the string. Without `end`, the range extends to the end.
+/// From `start` to `end` inclusive. Negative indexes count from the end of the string. Without `end`, the
+/// range extends to the end.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct BitRange {
     pub(super) start: i64,
@@ -35,8 +36,8 @@ pub(super) struct BitRange {
 impl BitRange {
     pub(super) const ALL: Self = Self { start: 0, end: None, unit: Unit::Byte };
 
-    /// Whether both indexes are negative and `start > end`. BITCOUNT then returns 0, even if both lie before the string, where they would
-    /// otherwise be clamped to its first bit or byte.
+    /// Whether both indexes are negative and `start > end`. BITCOUNT then returns 0, even if both lie before
+    /// the string, where they would otherwise be clamped to its first bit or byte.
     pub(super) fn is_backwards(self) -> bool {
         self.start < 0 && self.end.is_some_and(|end| end < 0 && self.start > end)
     }

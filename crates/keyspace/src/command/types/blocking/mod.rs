@@ -1,4 +1,5 @@
-//! Timeout parsing for all blocking commands. `sorted_sets` and `streams` have the blocking commands of those types.
+//! Timeout parsing for all blocking commands. `sorted_sets` and `streams` have the blocking commands of those
+//! types.
 
 pub(crate) mod sorted_sets;
 pub(crate) mod streams;

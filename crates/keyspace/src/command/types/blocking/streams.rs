@@ -67,7 +67,8 @@ pub(crate) fn xread(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     }
 }
 
-/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]`
+/// `XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id
+/// ...]`
 pub(crate) fn xreadgroup(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let args = ReadArgs::parse(ctx.args, true, ctx.time_ms(), ctx)?;
     let waits = args.block_ms.filter(|_| ctx.may_block() && !args.is_ready(ctx));
@@ -85,7 +86,8 @@ pub(crate) fn xreadgroup(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outco
     Ok(())
 }
 
-/// Describes how the read blocks. `$` and `+` are replaced by the ids that they mean now, because the command is executed again later.
+/// Describes how the read blocks. `$` and `+` are replaced by the ids that they mean now, because the command
+/// is executed again later.
 fn wait(line: &[&[u8]], args: &ReadArgs<'_>, kind: BlockedOn, timeout_ms: u64) -> BlockRequest {
     let ids = line.len() - args.from.len();
     let keys = ids - args.keys.len()..ids;

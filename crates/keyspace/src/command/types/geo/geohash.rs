@@ -1,7 +1,8 @@
 //! Geohashes: 26 bits of latitude and 26 bits of longitude, interleaved.
 //!
-//! The top bits identify the grid cell of a point, so a cell is a range of numbers (Morton, "A Computer Oriented Geodetic Data Base",
-//! 1966). The grid and the bit order are Redis's, because clients can see the scores.
+//! The top bits identify the grid cell of a point, so a cell is a range of numbers (Morton, "A Computer
+//! Oriented Geodetic Data Base", 1966). The grid and the bit order are Redis's, because clients can see the
+//! scores.
 
 /// Bits for each of the two coordinates.
 pub(super) const STEP_MAX: u32 = 26;
@@ -75,7 +76,8 @@ impl Cell {
 
     /// The cell `east` cells to the east and `north` cells to the north, wrapping around at the edges.
     ///
-    /// A point exactly on the edge (180 degrees) lies in a cell past the last one. Such a coordinate wraps only when it is moved.
+    /// A point exactly on the edge (180 degrees) lies in a cell past the last one. Such a coordinate wraps
+    /// only when it is moved.
     pub(super) fn moved(self, east: i64, north: i64) -> Self {
         let mask = (1 << self.step) - 1;
         let moved = |coordinate: u32, by: i64| match by {
@@ -112,7 +114,8 @@ fn encode(point: Point, latitude_max: f64, step: u32) -> u64 {
     interleave(cell(point.latitude, latitude_max), cell(point.longitude, LONGITUDE_MAX))
 }
 
-/// The bits of an arbitrary score: the result of C's cast to an unsigned 64-bit integer on the platforms that Redis runs on.
+/// The bits of an arbitrary score: the result of C's cast to an unsigned 64-bit integer on the platforms that
+/// Redis runs on.
 fn bits_of_score(score: f64) -> u64 {
     const TWO_TO_63: f64 = (1_u64 << 63) as f64;
     let truncate = |x: f64| if (-TWO_TO_63..TWO_TO_63).contains(&x) { x as i64 } else { i64::MIN };

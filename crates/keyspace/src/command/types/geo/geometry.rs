@@ -1,7 +1,8 @@
 //! Distances on the globe, and the cells that a search must scan.
 //!
-//! Operations follow the same order as in Redis, with the pure Rust `libm` instead of the platform's, so that all replicas agree (R12).
-//! Distances match Redis to the last digit shown, and results come in the same order.
+//! Operations follow the same order as in Redis, with the pure Rust `libm` instead of the platform's, so that
+//! all replicas agree (R12). Distances match Redis to the last digit shown, and results come in the same
+//! order.
 
 use smallvec::SmallVec;
 
@@ -193,7 +194,8 @@ mod tests {
     }
 
     proptest! {
-        /// Redis's method misses points near the poles and across the 180th meridian, so the test avoids both.
+        /// Redis's method misses points near the poles and across the 180th meridian, so the test avoids
+        /// both.
         #[test]
         fn the_cells_hold_what_is_within(
             longitude in -150.0..150.0,

@@ -1,4 +1,5 @@
-//! The search area of BYPOLYGON. Its edges are straight lines in longitude and latitude, and do not cross the 180th meridian.
+//! The search area of BYPOLYGON. Its edges are straight lines in longitude and latitude, and do not cross the
+//! 180th meridian.
 
 use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
@@ -45,7 +46,8 @@ impl Polygon {
         Ok((Self { vertices, south_west, north_east }, 1 + 2 * count))
     }
 
-    /// The point from which distances are measured: the mean of the vertices in space, projected onto the globe.
+    /// The point from which distances are measured: the mean of the vertices in space, projected onto the
+    /// globe.
     pub(super) fn center(&self) -> Point {
         let (mut x, mut y, mut z) = (0.0, 0.0, 0.0);
         for vertex in &self.vertices {

@@ -396,8 +396,8 @@ fn write(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, form: Form) -> Outcome {
     Ok(())
 }
 
-/// `GEOSEARCH key FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius unit | BYBOX width height unit
-/// [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]`
+/// `GEOSEARCH key FROMMEMBER member | FROMLONLAT longitude latitude BYRADIUS radius unit | BYBOX width height
+/// unit [ASC | DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]`
 ///
 /// `BYPOLYGON count longitude latitude ...` replaces both the center and the shape.
 pub(crate) fn geosearch(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
@@ -409,8 +409,8 @@ pub(crate) fn geosearchstore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> O
     write(ctx, reply, Form::SearchStore)
 }
 
-/// `GEORADIUS key longitude latitude radius unit [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC | DESC]
-/// [STORE key | STOREDIST key]`
+/// `GEORADIUS key longitude latitude radius unit [WITHCOORD] [WITHDIST] [WITHHASH] [COUNT count [ANY]] [ASC |
+/// DESC] [STORE key | STOREDIST key]`
 pub(crate) fn georadius(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     write(ctx, reply, Form::Radius { may_store: true })
 }
@@ -430,8 +430,8 @@ pub(crate) fn georadiusbymember_ro(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> 
     read(ctx, reply, Form::RadiusByMember { may_store: false })
 }
 
-/// The index of the destination key of GEORADIUS or GEORADIUSBYMEMBER, which follows the last STORE or STOREDIST. `None` if that option is
-/// not the one that `DISTANCES` selects.
+/// The index of the destination key of GEORADIUS or GEORADIUSBYMEMBER, which follows the last STORE or
+/// STOREDIST. `None` if that option is not the one that `DISTANCES` selects.
 pub(crate) fn stored_position<const OPTIONS: usize, const DISTANCES: bool>(args: &[&[u8]]) -> Option<usize> {
     let (mut i, mut found) = (OPTIONS, None);
     while let Some(option) = args.get(i) {

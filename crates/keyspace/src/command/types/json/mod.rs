@@ -1,4 +1,5 @@
-//! Commands on JSON documents. A path with `$` gets an array with a result for each match. A legacy path gets one result.
+//! Commands on JSON documents. A path with `$` gets an array with a result for each match. A legacy path gets
+//! one result.
 
 pub(crate) mod reads;
 pub(crate) mod writes;

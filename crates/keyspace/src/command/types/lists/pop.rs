@@ -90,7 +90,8 @@ impl MultiPop {
         Ok(request)
     }
 
-    /// Pops, and replies with the key and the elements. Returns false, without a reply, if none of the lists exists.
+    /// Pops, and replies with the key and the elements. Returns false, without a reply, if none of the lists
+    /// exists.
     fn pop(&self, ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<bool, CommandError> {
         let Some((key, len)) = first_list(ctx, self.keys.clone())? else { return Ok(false) };
         let taken = self.count.min(len);

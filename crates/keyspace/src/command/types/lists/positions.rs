@@ -24,7 +24,8 @@ pub(crate) fn lindex(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// Converts an index, which counts from the end if negative, to one from the front. `None` if it is out of range.
+/// Converts an index, which counts from the end if negative, to one from the front. `None` if it is out of
+/// range.
 fn absolute(index: i64, len: usize) -> Option<usize> {
     let index = if index < 0 { index.saturating_add(len as i64) } else { index };
     usize::try_from(index).ok().filter(|index| *index < len)
@@ -152,8 +153,8 @@ struct LposOptions {
 impl LposOptions {
     fn parse(options: &[&[u8]]) -> Result<Self, CommandError> {
         const RANK_ZERO: CommandError = CommandError::fixed(
-            "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to \
-             start from the end of the list",
+            "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use \
+             negative to start from the end of the list",
         );
         let mut wanted = Self { rank: 1, from_the_end: false, count: None, len_max: 0 };
         let (pairs, rest) = options.as_chunks::<2>();

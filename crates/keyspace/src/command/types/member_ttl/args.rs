@@ -1,4 +1,5 @@
-//! Argument parsing for the TTL commands on fields and members. Options may precede or follow the members. Errors match Redis.
+//! Argument parsing for the TTL commands on fields and members. Options may precede or follow the members.
+//! Errors match Redis.
 
 use quorate_data::error::CommandError;
 use quorate_data::level::Behaviour;
@@ -41,7 +42,8 @@ impl TimeFormat {
     }
 }
 
-/// When a new TTL replaces the old one. For a command that writes members, NX and XX apply to the key instead.
+/// When a new TTL replaces the old one. For a command that writes members, NX and XX apply to the key
+/// instead.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Condition {
     Nx,

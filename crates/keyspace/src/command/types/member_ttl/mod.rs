@@ -1,5 +1,5 @@
-//! TTLs on hash fields and on set and sorted set members: HEXPIRE, SEXPIRE, ZEXPIRE and related commands. The three types differ mainly in
-//! their keywords and event names. `args` parses the arguments.
+//! TTLs on hash fields and on set and sorted set members: HEXPIRE, SEXPIRE, ZEXPIRE and related commands. The
+//! three types differ mainly in their keywords and event names. `args` parses the arguments.
 
 pub(crate) mod args;
 
@@ -92,7 +92,8 @@ impl MemberType {
         }
     }
 
-    /// Publishes the notification for members that got this expiry, then registers the key for expiry or deletes it if it is empty.
+    /// Publishes the notification for members that got this expiry, then registers the key for expiry or
+    /// deletes it if it is empty.
     fn finish(&self, ctx: &mut WriteCtx<'_>, expiry: Expiry, members: &[&[u8]]) {
         let event = match expiry {
             _ if members.is_empty() => return,
@@ -109,7 +110,8 @@ impl MemberType {
         ctx.delete_if_empty(key);
     }
 
-    /// Applies the expiry to each member in turn. The callback gets each member before it changes, with its reply code.
+    /// Applies the expiry to each member in turn. The callback gets each member before it changes, with its
+    /// reply code.
     fn change(
         &self,
         ctx: &mut WriteCtx<'_>,
@@ -273,7 +275,8 @@ fn get_and_change(ctx: &mut WriteCtx<'_>, request: &Request<'_>, reply: &mut Rep
     HASH.change(ctx, request, |_, _, _| ());
 }
 
-/// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS numfields field value [field value ...]`
+/// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS numfields field value
+/// [field value ...]`
 pub(crate) fn hsetex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, rules) = (ctx.arg(1), ctx.rules());
     let request =
@@ -299,7 +302,8 @@ pub(crate) fn hsetex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// `SADDEX key [NX | XX] [MNX | MXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] MEMBERS nummembers member [member ...]`
+/// `SADDEX key [NX | XX] [MNX | MXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] MEMBERS nummembers member
+/// [member ...]`
 pub(crate) fn saddex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, rules) = (ctx.arg(1), ctx.rules());
     let request =
@@ -324,8 +328,8 @@ pub(crate) fn saddex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// The expiry time that a member keeps when it moves from the first key to the second. `None` if the destination already has the member,
-/// which keeps its own.
+/// The expiry time that a member keeps when it moves from the first key to the second. `None` if the
+/// destination already has the member, which keeps its own.
 pub(crate) fn expiry_after_move(ctx: &WriteCtx<'_>, member: &[u8]) -> Option<String> {
     let deadline_ms = ctx.peek(ctx.arg(1))?.expiry_of(member)?;
     let is_new = ctx.peek(ctx.arg(2)).is_none_or(|value| !value.has_member(&ctx.rules(), member));

@@ -191,7 +191,8 @@ pub(crate) fn add(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, args: &[&[u8]],
     Ok(())
 }
 
-/// Adds or updates one member. It cannot fail: only INCR can produce NaN, and its single member is checked before anything changes.
+/// Adds or updates one member. It cannot fail: only INCR can produce NaN, and its single member is checked
+/// before anything changes.
 fn put(
     set: &mut SortedSet,
     options: &Options,

@@ -65,8 +65,9 @@ impl<'a> Bounds<'a> {
         }
     }
 
-    /// The ranks of the members in the range. `reverse` is the direction in which Redis would iterate. It matters for rank ranges, and for
-    /// lexicographic ranges over different scores, where members are not sorted.
+    /// The ranks of the members in the range. `reverse` is the direction in which Redis would iterate. It
+    /// matters for rank ranges, and for lexicographic ranges over different scores, where members are not
+    /// sorted.
     pub(super) fn ranks(&self, set: &SortedSet, reverse: bool) -> Range<usize> {
         match *self {
             Self::Rank(start, stop) => rank_range(start, stop, set.len(), reverse),
@@ -109,7 +110,8 @@ impl ScoreBound {
     }
 }
 
-/// Parses a whole string as C's `strtod` does. Unlike in other arguments, overflow and underflow are accepted.
+/// Parses a whole string as C's `strtod` does. Unlike in other arguments, overflow and underflow are
+/// accepted.
 fn parse_as_strtod(text: &[u8]) -> Option<f64> {
     number_as_c(text, |text| {
         parse_f64(text).or_else(|| {
@@ -119,7 +121,8 @@ fn parse_as_strtod(text: &[u8]) -> Option<f64> {
     })
 }
 
-/// Calls `parse` with C's conventions: a NUL ends the text, leading whitespace is skipped, and an empty string is 0.
+/// Calls `parse` with C's conventions: a NUL ends the text, leading whitespace is skipped, and an empty
+/// string is 0.
 pub(crate) fn number_as_c(text: &[u8], parse: impl Fn(&[u8]) -> Option<f64>) -> Option<f64> {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     if text.is_empty() {

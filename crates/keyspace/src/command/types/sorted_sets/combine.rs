@@ -247,12 +247,14 @@ fn store_combination(
     Ok(())
 }
 
-/// `ZUNION numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]`
+/// `ZUNION numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT]
+/// [WITHSCORES]`
 pub(crate) fn zunion(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply_combination(ctx, reply, "zunion", Operation::Union)
 }
 
-/// `ZINTER numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT] [WITHSCORES]`
+/// `ZINTER numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT]
+/// [WITHSCORES]`
 pub(crate) fn zinter(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply_combination(ctx, reply, "zinter", Operation::Intersection)
 }
@@ -262,12 +264,14 @@ pub(crate) fn zdiff(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply_combination(ctx, reply, "zdiff", Operation::Difference)
 }
 
-/// `ZUNIONSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT]`
+/// `ZUNIONSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX |
+/// COUNT]`
 pub(crate) fn zunionstore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     store_combination(ctx, reply, "zunionstore", Operation::Union)
 }
 
-/// `ZINTERSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX | COUNT]`
+/// `ZINTERSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX |
+/// COUNT]`
 pub(crate) fn zinterstore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     store_combination(ctx, reply, "zinterstore", Operation::Intersection)
 }

@@ -15,8 +15,8 @@ pub(crate) enum End {
     Max,
 }
 
-/// Pops up to `count` members from an end, passing each to the callback, outermost first. Deletes the key if it becomes empty. Does nothing
-/// for a missing key.
+/// Pops up to `count` members from an end, passing each to the callback, outermost first. Deletes the key if
+/// it becomes empty. Does nothing for a missing key.
 ///
 /// # Errors
 /// WRONGTYPE.

@@ -64,8 +64,8 @@ fn reply_picks(
     reply_pairs(reply, ranks.map(at), with_scores);
 }
 
-/// Up to `count` distinct ranks, ordered as in Redis: descending for the whole set, ascending for part of a small set, and shuffled for
-/// part of a large one.
+/// Up to `count` distinct ranks, ordered as in Redis: descending for the whole set, ascending for part of a
+/// small set, and shuffled for part of a large one.
 fn distinct_ranks(random: &mut Random, set: &SortedSet, count: usize) -> Vec<usize> {
     let mut ranks = sample(random, set.len(), count);
     if count >= set.len() {

@@ -154,8 +154,8 @@ pub(crate) fn zrangestore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outc
     Ok(())
 }
 
-/// Redis fills the destination member by member, and its small encoding turns -0 into 0. It starts with the large encoding if the number of
-/// members is known and too large.
+/// Redis fills the destination member by member, and its small encoding turns -0 into 0. It starts with the
+/// large encoding if the number of members is known and too large.
 fn lose_negative_zeros(rules: &EncodingRules, all: &mut [ScoredMember], is_number_known: bool) {
     if is_number_known && all.len() > rules.zset_entries_max {
         return;
@@ -166,7 +166,8 @@ fn lose_negative_zeros(rules: &EncodingRules, all: &mut [ScoredMember], is_numbe
     }
 }
 
-/// Replaces a key with these members, or deletes it if there are none. Publishes the notification and replies with their number.
+/// Replaces a key with these members, or deletes it if there are none. Publishes the notification and replies
+/// with their number.
 pub(crate) fn store(
     ctx: &mut WriteCtx<'_>,
     reply: &mut Reply<'_>,
@@ -215,7 +216,8 @@ fn remove_range(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, event: &'static s
     remove_ranks(ctx, event, ctx.arg(1), ranks, len)
 }
 
-/// Removes the members at these ranks from a set of `len`, and publishes `event`. Deletes the key if it becomes empty.
+/// Removes the members at these ranks from a set of `len`, and publishes `event`. Deletes the key if it
+/// becomes empty.
 pub(super) fn remove_ranks(
     ctx: &mut WriteCtx<'_>,
     event: &'static str,

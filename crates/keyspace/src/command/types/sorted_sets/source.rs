@@ -1,4 +1,5 @@
-//! The inputs of union, intersection and difference: sorted sets, and plain sets, whose members all have the score 1.
+//! The inputs of union, intersection and difference: sorted sets, and plain sets, whose members all have the
+//! score 1.
 
 use std::borrow::Cow;
 

@@ -140,8 +140,8 @@ fn reply_claimed(reply: &mut Reply<'_>, stream: &Stream, id: StreamId, just_id: 
     }
 }
 
-/// `XCLAIM key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE]
-/// [JUSTID] [LASTID id]`
+/// `XCLAIM key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT
+/// count] [FORCE] [JUSTID] [LASTID id]`
 pub(crate) fn xclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, name, consumer, now_ms) = (ctx.arg(1), ctx.arg(2), ctx.arg(3), ctx.time_ms());
     let level = ctx.keyspace.level();
@@ -350,7 +350,8 @@ impl NackArgs {
     }
 }
 
-/// `XNACK key group SILENT | FAIL | FATAL IDS numids id [id …] [RETRYCOUNT count] [FORCE]`: returns entries to the group.
+/// `XNACK key group SILENT | FAIL | FATAL IDS numids id [id …] [RETRYCOUNT count] [FORCE]`: returns entries
+/// to the group.
 pub(crate) fn xnack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, name) = (ctx.arg(1), ctx.arg(2));
     let NackArgs { mode, ids, retry_count, force } = if ctx.keyspace.level().follows_redis_8_8 {

@@ -75,8 +75,8 @@ fn parse_at_level_6(args: &[&[u8]]) -> Result<(Mode, Vec<StreamId>), CommandErro
     Ok((mode.unwrap_or(Mode::KeepRef), ids))
 }
 
-/// The mode and the ids from argument `from` on. Returns `None` after it has replied, if no entry can be affected: the key or the
-/// `group` is missing. The ids are not validated then.
+/// The mode and the ids from argument `from` on. Returns `None` after it has replied, if no entry can be
+/// affected: the key or the `group` is missing. The ids are not validated then.
 fn parse(
     ctx: &WriteCtx<'_>,
     from: usize,

@@ -58,8 +58,8 @@ pub(super) fn wrong_subcommand(name: &[u8], command: &str) -> CommandError {
 /// The stream that a subcommand needs.
 pub(super) fn stream_of<'a>(ctx: &'a WriteCtx<'_>) -> Result<&'a Stream, CommandError> {
     const NO_KEY: CommandError = CommandError::fixed(
-        "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the MKSTREAM \
-         option to create an empty stream automatically.",
+        "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the \
+         MKSTREAM option to create an empty stream automatically.",
     );
     ctx.get_stream(ctx.arg(2))?.ok_or(NO_KEY)
 }

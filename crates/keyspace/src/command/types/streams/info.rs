@@ -103,7 +103,8 @@ fn reply_head(reply: &mut Reply<'_>, stream: &Stream) {
     named_id(reply, "recorded-first-entry-id", stream.first_id());
 }
 
-/// The number of fields beyond those of Redis 7.2. They are reported only for streams that use these features.
+/// The number of fields beyond those of Redis 7.2. They are reported only for streams that use these
+/// features.
 fn extra_len(stream: &Stream) -> usize {
     if stream.extra().is_some() { 7 } else { 0 }
 }

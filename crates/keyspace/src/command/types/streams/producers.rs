@@ -25,7 +25,8 @@ pub(super) struct Producer<'a> {
 pub(super) struct Message<'a> {
     producer: &'a [u8],
     number: Cow<'a, [u8]>,
-    /// The id that cluster version 6 derived for the same message, if it differs. A stream may still hold it after the version was raised.
+    /// The id that cluster version 6 derived for the same message, if it differs. A stream may still hold it
+    /// after the version was raised.
     number_of_level_6: Option<Vec<u8>>,
 }
 
@@ -103,7 +104,8 @@ impl Message<'_> {
     }
 }
 
-/// Validates an `XCFGSET` that has only Redis's options, in Redis's order: the key first, then option by option.
+/// Validates an `XCFGSET` that has only Redis's options, in Redis's order: the key first, then option by
+/// option.
 pub(super) fn check_settings(ctx: &WriteCtx<'_>) -> Outcome {
     const OWN: [&str; 3] = ["MAXLEN", "MAXAGE", "CAPTURE"];
     let mut options = &ctx.args[2..];

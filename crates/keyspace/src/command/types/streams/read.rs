@@ -81,8 +81,8 @@ impl Budget {
         self.entries == Some(0) || self.bytes == Some(0)
     }
 
-    /// Charges an entry to the budget, or returns false if it is used up. The last entry may exceed it. The size does not depend on the
-    /// protocol, which only the gateway node knows.
+    /// Charges an entry to the budget, or returns false if it is used up. The last entry may exceed it. The
+    /// size does not depend on the protocol, which only the gateway node knows.
     fn take(&mut self, entry: Option<&Entry<'_>>) -> bool {
         /// The overhead of an entry (id and array headers) and of a pair (lengths and line ends).
         const ENTRY_BYTES: usize = 30;
@@ -231,7 +231,8 @@ fn timeout_ms(text: &[u8], now_ms: u64) -> Result<u64, CommandError> {
 }
 
 impl<'a> ReadArgs<'a> {
-    /// Parses the arguments of `XREAD` or `XREADGROUP` and validates the streams, so that the read itself cannot fail.
+    /// Parses the arguments of `XREAD` or `XREADGROUP` and validates the streams, so that the read itself
+    /// cannot fail.
     pub(crate) fn parse(
         args: &'a [&'a [u8]],
         in_group: bool,
@@ -303,11 +304,13 @@ fn parse_from(
     streams: &impl Streams,
 ) -> Result<From, CommandError> {
     const LAST_IN_GROUP: CommandError = CommandError::fixed(
-        "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by \
-         specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.",
+        "ERR The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this \
+         consumer by specifying a proper ID, or use the > ID to get new messages. The $ ID would just return \
+         an empty result set.",
     );
     const NEW_WITHOUT_GROUP: CommandError = CommandError::fixed(
-        "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.",
+        "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> \
+         option.",
     );
     let stream = streams.stream(key)?;
     if let Some(args) = group
@@ -336,7 +339,8 @@ fn parse_from(
 fn unbalanced(in_group: bool) -> CommandError {
     let (command, symbol) = if in_group { ("xreadgroup", '>') } else { ("xread", '$') };
     CommandError::new(format!(
-        "ERR Unbalanced '{command}' list of streams: for each stream key an ID or '{symbol}' must be specified."
+        "ERR Unbalanced '{command}' list of streams: for each stream key an ID or '{symbol}' must be \
+         specified."
     ))
 }
 
@@ -436,8 +440,8 @@ pub(crate) fn read_in_group(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, reply: 
     Ok(())
 }
 
-/// Records the step for stream `n` of a cross-shard read. Its shard does not know what the others delivered, so the step carries the
-/// remaining budget.
+/// Records the step for stream `n` of a cross-shard read. Its shard does not know what the others delivered,
+/// so the step carries the remaining budget.
 fn record_stream_step(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, n: usize, budget: Budget) {
     let (front, ids) = ctx.args.split_at(ctx.args.len() - args.keys.len());
     let options = &front[..front.len() - args.keys.len() - 1];

@@ -1,7 +1,8 @@
 //! Durable subscribers: `XSUB` and `XGROUP ACK`.
 //!
-//! A subscriber is a consumer group whose position is the last acknowledged id, so it can disconnect and resume. An acknowledgement also
-//! names the position that it read from, so that a late one cannot move the subscriber back (R79).
+//! A subscriber is a consumer group whose position is the last acknowledged id, so it can disconnect and
+//! resume. An acknowledgement also names the position that it read from, so that a late one cannot move the
+//! subscriber back (R79).
 
 use quorate_data::error::CommandError;
 use quorate_data::glob::Glob;
@@ -85,8 +86,8 @@ fn trimmed_unread(stream: &Stream, group: &Group, reports_every_gap: bool) -> Op
     (trimmed > known && !is_injected(Bug::GapIsSilent)).then_some(trimmed)
 }
 
-/// Replies with the subscriber's position, the position that this read reached, and the entries between. Returns false, without a reply, if
-/// there are none.
+/// Replies with the subscriber's position, the position that this read reached, and the entries between.
+/// Returns false, without a reply, if there are none.
 fn reply_unread(
     streams: &impl Streams,
     (key, name): (&[u8], &[u8]),
@@ -102,7 +103,8 @@ fn reply_unread(
     if let Some(last) = trimmed_unread(stream, group, streams.level().bounds_captures) {
         let name = error_name(name);
         return Err(CommandError::new(format!(
-            "LOST the stream was trimmed up to {last}, and '{name}' has read up to {from}: XGROUP SETID says where it goes on"
+            "LOST the stream was trimmed up to {last}, and '{name}' has read up to {from}: XGROUP SETID says \
+             where it goes on"
         )));
     }
     // The subscriber gets the entries before a gap first.
@@ -125,7 +127,8 @@ fn reply_unread(
     if to == from && gaps.is_some() {
         let name = error_name(name);
         return Err(CommandError::new(format!(
-            "LOST entries were deleted or changes were not captured after {from}, up to which '{name}' has read: XGROUP SETID says where it goes on"
+            "LOST entries were deleted or changes were not captured after {from}, up to which '{name}' has \
+             read: XGROUP SETID says where it goes on"
         )));
     }
     if to == from {

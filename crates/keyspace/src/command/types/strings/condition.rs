@@ -52,7 +52,8 @@ impl<'a> Condition<'a> {
         self.is_equal == other.is_equal && discriminant(&self.other) == discriminant(&other.other)
     }
 
-    /// Whether it is met. A missing key equals nothing, and the length of a digest is checked only if the key exists.
+    /// Whether it is met. A missing key equals nothing, and the length of a digest is checked only if the key
+    /// exists.
     pub(super) fn holds(&self, held: Option<&Str>, reply: &mut Reply<'_>) -> Result<bool, CommandError> {
         let mut scratch = [0; _];
         let is_same = match (held.map(|held| held.bytes(&mut scratch)), self.other) {

@@ -195,7 +195,8 @@ impl<'a> Options<'a> {
     }
 }
 
-/// `INCREX key [BYINT n | BYFLOAT x] [LBOUND n] [UBOUND n] [SATURATE] [EX s | PX ms | EXAT s | PXAT ms | PERSIST] [ENX]`
+/// `INCREX key [BYINT n | BYFLOAT x] [LBOUND n] [UBOUND n] [SATURATE] [EX s | PX ms | EXAT s | PXAT ms |
+/// PERSIST] [ENX]`
 pub(crate) fn increx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let value = ctx.peek(ctx.arg(1)).and_then(|value| value.as_string().ok()?.as_slice()).unwrap_or_default();
     reply.set_scanned(float_steps(&[value]).max(float_steps(&ctx.args[2..])));
@@ -210,7 +211,8 @@ pub(crate) fn increx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     }
 }
 
-/// Replies with the new value and the change. A sum beyond a bound changes nothing, or with SATURATE becomes that bound.
+/// Replies with the new value and the change. A sum beyond a bound changes nothing, or with SATURATE becomes
+/// that bound.
 fn increment<N: Number>(
     ctx: &mut WriteCtx<'_>,
     reply: &mut Reply<'_>,

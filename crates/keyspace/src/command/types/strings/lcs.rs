@@ -1,7 +1,8 @@
 //! The longest common subsequence of two strings. Among several, it finds the same one as Redis.
 //!
-//! This is the textbook dynamic programming algorithm, with one row of lengths instead of the whole table. Backtracking only needs to know
-//! which neighbour was longer at each pair of different bytes, so one bit per pair is kept.
+//! This is the textbook dynamic programming algorithm, with one row of lengths instead of the whole table.
+//! Backtracking only needs to know which neighbour was longer at each pair of different bytes, so one bit per
+//! pair is kept.
 
 /// The common subsequence as runs of bytes that follow each other in both strings.
 #[derive(Debug, PartialEq, Eq)]

@@ -13,13 +13,16 @@ use crate::state::observers::events::NotifyFlags;
 const NO_LIMIT: CommandError =
     CommandError::fixed("ERR max_burst and quantity must not be negative; count and period must be positive");
 
-/// The longest time that a burst or a quantity may stand for, in microseconds. Sums of such times do not overflow.
+/// The longest time that a burst or a quantity may stand for, in microseconds. Sums of such times do not
+/// overflow.
 const SPAN_US_MAX: i128 = i128::MAX / 4;
 
-/// `CL.THROTTLE key max_burst count period [quantity]`: allows `count` requests per `period` seconds, plus a burst.
+/// `CL.THROTTLE key max_burst count period [quantity]`: allows `count` requests per `period` seconds, plus a
+/// burst.
 ///
-/// This is the generic cell rate algorithm (GCRA). The key holds the theoretical arrival time in microseconds: the time by which all
-/// admitted requests would have arrived at an even rate. A request may be ahead of that time by up to one burst.
+/// This is the generic cell rate algorithm (GCRA). The key holds the theoretical arrival time in
+/// microseconds: the time by which all admitted requests would have arrived at an even rate. A request may be
+/// ahead of that time by up to one burst.
 pub(crate) fn throttle(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if ctx.args.len() > 6 {
         return Err(CommandError::wrong_arity("cl.throttle"));

@@ -1,5 +1,5 @@
-//! Differential test: several shards with a workspace behave like a single keyspace. `several` generates the commands, `rewritten`
-//! checks the writes for each shard, and `remote` leaves values in their shards.
+//! Differential test: several shards with a workspace behave like a single keyspace. `several` generates the
+//! commands, `rewritten` checks the writes for each shard, and `remote` leaves values in their shards.
 
 #[path = "../../../../tests/families/lines.rs"]
 mod lines;
@@ -213,7 +213,8 @@ fn apply_writes(keyspace: &mut Keyspace, mut steps: &[u8]) {
             continue;
         }
         let command = resolve_logged(args, keyspace.level()).expect("the command ran in the workspace");
-        // The write gets the fencing tokens from its client's reply, even if this shard has issued others since.
+        // The write gets the fencing tokens from its client's reply, even if this shard has issued others
+        // since.
         let last_token = std::mem::replace(&mut keyspace.meta.last_token, step.token);
         keyspace.end_leases_for(command, db, args);
         let (Handler::Write(handler) | Handler::SessionOrWrite(handler)) = command.handler else {
@@ -282,8 +283,8 @@ fn args(line: &Line) -> Args<'_> {
     line.iter().map(Vec::as_slice).collect()
 }
 
-/// Excludes CAPTURE, whose stream sees only its own shard here; MEMORY, which shows the length of a version; CL.THROTTLE, which overflows
-/// with the generated numbers; and ONCE, which is prefixed to lines later.
+/// Excludes CAPTURE, whose stream sees only its own shard here; MEMORY, which shows the length of a version;
+/// CL.THROTTLE, which overflows with the generated numbers; and ONCE, which is prefixed to lines later.
 fn is_comparable(line: &Line) -> bool {
     let is = |word: &Vec<u8>, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
     let is_other = ["cl.throttle", "memory", "once"].iter().any(|name| is(&line[0], name));

@@ -123,7 +123,8 @@ impl Both {
         ran
     }
 
-    /// Runs commands as a transaction if there are several. `{n}` is a hash tag of shard `n`, and `_` a space within a word.
+    /// Runs commands as a transaction if there are several. `{n}` is a hash tag of shard `n`, and `_` a space
+    /// within a word.
     fn run_text(&mut self, text: &str) -> String {
         let tag =
             |number| (0..).map(|n| format!("{{t{n}}}")).find(|tag| shard(tag.as_bytes(), SHARDS) == number);
@@ -142,7 +143,8 @@ impl Both {
 
 fn compare_with_remote_keys(default_seeds: u64) {
     for seed in 0..seeds(default_seeds) {
-        // With a limit between the sizes of the values, a command has both local and remote keys in one shard.
+        // With a limit between the sizes of the values, a command has both local and remote keys in one
+        // shard.
         let mut both = Both::with_network(seed, if seed.is_multiple_of(2) { 0 } else { 130 });
         run_on(&mut both, seed);
         assert!(both.network().calls > 20, "seed {seed} has made {} calls", both.network().calls);
@@ -206,13 +208,17 @@ fn a_small_request_on_large_values_moves_few_bytes() {
         "XREADGROUP GROUP g c COUNT 1 STREAMS stream{1} stream{2} 0 0",
         "XREADGROUP GROUP g d COUNT 1 CLAIM 0 STREAMS stream{1} stream{2} > >",
         "XREADGROUP GROUP none c STREAMS stream{1} stream{2} > >",
-        "EVAL local_e=redis.call('LPOP','list{1}')_redis.call('XADD','stream{2}','*','e',e)_return_redis.call('HLEN',KEYS[1]) 1 hash{2}",
+        "EVAL \
+         local_e=redis.call('LPOP','list{1}')_redis.call('XADD','stream{2}','*','e',e)_return_redis.call('HLEN',KEYS[1]) \
+         1 hash{2}",
         "GETRANGE text{1} 0 9; SETRANGE text{2} 5 abc; EXPIRE hash{1} 1000",
         "SORT list{1} ALPHA LIMIT 0 1; SINTERCARD 2 set{1} none{1}",
         "EXISTS list{1} hash{2}; TOUCH zset{1} zset{2}",
         "SET new{1} a; DEL new{2}; DBSIZE; KEYS *; SCAN 0 COUNT 2 TYPE hash",
         "RPUSH list{1} a; KEYS n*; KEYS [hs]*",
-        "EVAL local_at,n=0,0_repeat_local_page=redis.call('SCAN',at,'COUNT',1)_at=page[1]_for_i,k_in_ipairs(page[2])_do_n=n+redis.call('EXISTS',k)_end_until_at=='0'_return_n 0",
+        "EVAL \
+         local_at,n=0,0_repeat_local_page=redis.call('SCAN',at,'COUNT',1)_at=page[1]_for_i,k_in_ipairs(page[2])_do_n=n+redis.call('EXISTS',k)_end_until_at=='0'_return_n \
+         0",
         "EVAL return_redis.call('DEL',unpack(redis.call('KEYS','zset*'))) 0",
         "MSET text{1} a text{2} b",
         "SADD few{0} a; SUNIONSTORE set{1} few{0}",
@@ -272,8 +278,9 @@ fn scan_and_keys_in_a_script_move_only_the_names_that_they_look_at() {
     both.rounds = 0;
     both.run_text("EVAL for_i=1,50_do_redis.call('KEYS','key:'..i)_end 0");
     both.run_text(
-        "EVAL local_at,n=0,0_repeat_local_page=redis.call('SCAN',at)_at=page[1]_\
-         for_i,k_in_ipairs(page[2])_do_n=n+redis.call('DEL',k)_end_until_at=='0'_return_{n,redis.call('DBSIZE')} 0",
+        "EVAL \
+         local_at,n=0,0_repeat_local_page=redis.call('SCAN',at)_at=page[1]_for_i,k_in_ipairs(page[2])_do_n=n+redis.call('DEL',k)_end_until_at=='0'_return_{n,redis.call('DBSIZE')} \
+         0",
     );
     assert!(both.rounds < 20, "{} rounds", both.rounds);
     both.compare();

@@ -1,4 +1,5 @@
-//! How each kind of command is rewritten into writes for each shard. The keys `f`, `g` and `h` are in three different shards.
+//! How each kind of command is rewritten into writes for each shard. The keys `f`, `g` and `h` are in three
+//! different shards.
 
 use super::{Both, command, text};
 use crate::command::internal::participant::take_step;

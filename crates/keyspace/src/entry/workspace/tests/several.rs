@@ -34,10 +34,13 @@ PFADD hll:a n|SADD set:a n|SADD set:b n|RPUSH list:a n|RPUSH list:b n|ZADD zset:
 
 /// Scripts that compute key names from values.
 const SCRIPTS: [&str; 4] = [
-    "local n = redis.call('GET', KEYS[1]) or 'x' redis.call('SET', 'string:' .. n, 'y' .. n) return redis.call('INCR', 'count:' .. #n)",
-    "for _, k in ipairs(redis.call('LRANGE', KEYS[2], 0, 3)) do redis.call('RPUSH', 'list:' .. k, k) redis.pcall('INCR', 'list:' .. k) end \
-     redis.call('PUBLISH', 'news', KEYS[1]) return redis.status_reply('done')",
-    "redis.call('MSET', KEYS[1], 1, KEYS[2], 2) redis.call('SELECT', 1) redis.call('RENAME', KEYS[1], KEYS[2]) return redis.error_reply('own')",
+    "local n = redis.call('GET', KEYS[1]) or 'x' redis.call('SET', 'string:' .. n, 'y' .. n) return \
+     redis.call('INCR', 'count:' .. #n)",
+    "for _, k in ipairs(redis.call('LRANGE', KEYS[2], 0, 3)) do redis.call('RPUSH', 'list:' .. k, k) \
+     redis.pcall('INCR', 'list:' .. k) end redis.call('PUBLISH', 'news', KEYS[1]) return \
+     redis.status_reply('done')",
+    "redis.call('MSET', KEYS[1], 1, KEYS[2], 2) redis.call('SELECT', 1) redis.call('RENAME', KEYS[1], \
+     KEYS[2]) return redis.error_reply('own')",
     "redis.call('SADD', 'set:' .. redis.call('DBSIZE'), KEYS[1]) return redis.call('SMEMBERS', 'set:3')",
 ];
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// The command rules of a selector. They are stored as text, in order, so that a version with more commands reads them the same way. The
-/// set of allowed commands is recomputed wherever they are parsed.
+/// The command rules of a selector. They are stored as text, in order, so that a version with more commands
+/// reads them the same way. The set of allowed commands is recomputed wherever they are parsed.
 #[derive(Clone, Debug)]
 pub(crate) struct Commands {
     /// Whether the rules start from `+@all` or from `-@all`.

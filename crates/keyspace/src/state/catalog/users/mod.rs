@@ -1,8 +1,8 @@
 //! ACL users and their permissions, as part of the replicated state.
 //!
-//! A change of a user takes effect on every node at its log entry. Each user has a number that is never reused. A logged command carries
-//! the number of its sender, so a user that was deleted and recreated is a different user. Passwords are hashed with SHA-256 before they
-//! enter the log.
+//! A change of a user takes effect on every node at its log entry. Each user has a number that is never
+//! reused. A logged command carries the number of its sender, so a user that was deleted and recreated is a
+//! different user. Passwords are hashed with SHA-256 before they enter the log.
 //!
 //! | module | contents |
 //! |---|---|
@@ -52,7 +52,8 @@ pub(crate) const ALL_CHANNELS: &[u8] = b"allchannels";
 /// The name under which the default user's password can be set like a replicated setting.
 pub(crate) const PASSWORD_SETTING: &str = "config.requirepass";
 
-/// All users. The default user always exists. A clone takes constant time and shares everything that is not changed afterwards.
+/// All users. The default user always exists. A clone takes constant time and shares everything that is not
+/// changed afterwards.
 #[derive(Clone, Debug)]
 pub struct Acl {
     /// Sorted by name.

@@ -86,7 +86,8 @@ impl User {
         self.unrestricted
     }
 
-    /// Whether this is the SHA-256 of one of its passwords. The comparison takes the same time whether and wherever it matches.
+    /// Whether this is the SHA-256 of one of its passwords. The comparison takes the same time whether and
+    /// wherever it matches.
     #[must_use]
     pub fn has_password(&self, hash: &[u8; 32]) -> bool {
         self.passwords.iter().fold(false, |found, known| {

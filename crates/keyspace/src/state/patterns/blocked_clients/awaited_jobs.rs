@@ -1,8 +1,9 @@
 //! Finds the clients in QWAIT whose jobs may have an outcome, without looking up all awaited jobs (R216).
 //!
-//! After a check of a queue, no remaining client has an outcome. The next check compares the queue with a clone from the last one, the
-//! *baseline*, and looks up only the IDs of the jobs that differ. That covers every way to change a queue. All of this is derived: a replica
-//! without a baseline looks up all IDs, and serves the same clients.
+//! After a check of a queue, no remaining client has an outcome. The next check compares the queue with a
+//! clone from the last one, the *baseline*, and looks up only the IDs of the jobs that differ. That covers
+//! every way to change a queue. All of this is derived: a replica without a baseline looks up all IDs, and
+//! serves the same clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{BlockedClient, BlockedClients, BlockedOn, KeyId};
 
-/// For up to this many IDs, a queue gets no baseline. A baseline makes the next change copy some nodes, which costs more than the lookups.
+/// For up to this many IDs, a queue gets no baseline. A baseline makes the next change copy some nodes, which
+/// costs more than the lookups.
 const FEW_IDS: usize = 16;
 
 /// The index of the awaited jobs of all queues.
@@ -20,7 +22,8 @@ const FEW_IDS: usize = 16;
 pub(super) struct AwaitedJobs {
     /// (queue, [fingerprint](fingerprints), client, position among the client's IDs)
     ids: BTreeSet<(KeyId, u64, u64, usize)>,
-    /// Clients that may have an outcome although their jobs equal those of the baseline: new ones, and those that a lock has held back.
+    /// Clients that may have an outcome although their jobs equal those of the baseline: new ones, and those
+    /// that a lock has held back.
     unchecked: BTreeSet<(KeyId, u64)>,
     /// Each queue at its last check, with the cluster version, which decides what an ID means.
     baselines: BTreeMap<KeyId, (u16, Box<Queue>)>,
@@ -35,7 +38,8 @@ pub(crate) struct OutcomeCheck {
     baseline: Option<(u16, Box<Queue>)>,
 }
 
-/// An ID is indexed as the name of a job, and as its number if it can be one. A collision only causes a needless lookup.
+/// An ID is indexed as the name of a job, and as its number if it can be one. A collision only causes a
+/// needless lookup.
 pub(super) fn fingerprints(id: &[u8]) -> impl Iterator<Item = u64> {
     std::iter::once(xxh3_64(id)).chain(Queue::number_in_id(id))
 }
@@ -75,7 +79,8 @@ impl AwaitedJobs {
         self.unchecked.range((key, 0)..=(key, u64::MAX)).map(|(_, number)| *number)
     }
 
-    /// The client and the position of each ID that may stand for a job that differs between two versions of a queue.
+    /// The client and the position of each ID that may stand for a job that differs between two versions of a
+    /// queue.
     fn changed_ids(&self, key: KeyId, old: &Queue, new: &Queue) -> impl Iterator<Item = (u64, usize)> {
         let mut changed = BTreeSet::new();
         for number in new.changed_jobs(old) {
@@ -120,7 +125,8 @@ impl BlockedClients {
         Some(OutcomeCheck { key, due, baseline: baseline.map(|queue| (level, Box::new(queue.clone()))) })
     }
 
-    /// Makes a check the starting point of the next one. Returns the numbers of the clients to serve, in arrival order.
+    /// Makes a check the starting point of the next one. Returns the numbers of the clients to serve, in
+    /// arrival order.
     pub(crate) fn finish_check(&mut self, check: OutcomeCheck) -> BTreeSet<u64> {
         let OutcomeCheck { key, due, baseline } = check;
         let index = &mut self.awaited_jobs;
@@ -136,7 +142,8 @@ impl BlockedClients {
         due
     }
 
-    /// Called when a queue is deleted or replaced. Its baseline would keep it from being freed in slices, and shares nothing with the next.
+    /// Called when a queue is deleted or replaced. Its baseline would keep it from being freed in slices, and
+    /// shares nothing with the next.
     pub(crate) fn forget_baseline(&mut self, db: usize, key: &[u8]) {
         if let Some(key) = self.waiters_at(db, key).map(|waiters| waiters.id) {
             self.awaited_jobs.forget_baseline(key);

@@ -1,7 +1,7 @@
 //! The clients that are blocked in XREADGROUP, in classes of equal readers (R216).
 //!
-//! One reader of a group takes a new entry, however many wait. Once a reader finds nothing, so would all later ones of its class, and they
-//! need no retry.
+//! One reader of a group takes a new entry, however many wait. Once a reader finds nothing, so would all
+//! later ones of its class, and they need no retry.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 
 use super::OnceResult;
 
-/// Results by sequence number. Most sessions have few, so this is a sorted array: a B-tree would allocate a whole node for the first.
+/// Results by sequence number. Most sessions have few, so this is a sorted array: a B-tree would allocate a
+/// whole node for the first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Window(VecDeque<(u64, OnceResult)>);
 

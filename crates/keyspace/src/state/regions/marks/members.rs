@@ -1,6 +1,7 @@
 //! The marks of the members of one key, of the paths of a document, or of the bit ranges of a string.
 //!
-//! A long partition can leave millions on one key. So a clone takes constant time, and indexes find the marks that an operation concerns.
+//! A long partition can leave millions on one key. So a clone takes constant time, and indexes find the marks
+//! that an operation concerns.
 
 use std::ops::Range;
 

@@ -1,8 +1,9 @@
-//! Marks: the folded writes of a key that some region may not have seen. A later effect that replaces one without having seen it is a
-//! conflict (R170).
+//! Marks: the folded writes of a key that some region may not have seen. A later effect that replaces one
+//! without having seen it is a conflict (R170).
 //!
-//! There is one mark for each region and place, however many writes it stands for. A place is the whole value, the TTL, a member, a JSON
-//! path, or a range of bits. From cluster version 8 on, the removal of a key, of a member or of elements leaves a mark too (R207).
+//! There is one mark for each region and place, however many writes it stands for. A place is the whole
+//! value, the TTL, a member, a JSON path, or a range of bits. From cluster version 8 on, the removal of a
+//! key, of a member or of elements leaves a mark too (R207).
 
 mod members;
 
@@ -166,8 +167,9 @@ impl Marks {
         }
     }
 
-    /// Removes the marks that an effect on a place replaces. It calls `lose` with each that the effect has not seen and replaces at least
-    /// in part, and possibly with those that it has seen. Returns the marks that the caller must free.
+    /// Removes the marks that an effect on a place replaces. It calls `lose` with each that the effect has
+    /// not seen and replaces at least in part, and possibly with those that it has seen. Returns the marks
+    /// that the caller must free.
     #[must_use]
     pub(crate) fn replace(
         &mut self,
@@ -211,7 +213,8 @@ impl Marks {
         None
     }
 
-    /// Removes the marks of the deletions that a write to the key or to a member undoes, and calls `lose` with each.
+    /// Removes the marks of the deletions that a write to the key or to a member undoes, and calls `lose`
+    /// with each.
     pub(crate) fn undo_deletions(&mut self, place: &Place<'_>, mut lose: impl FnMut(&Mark)) {
         self.take(None, Mark::is_deletion).iter().for_each(&mut lose);
         if let Place::Member(member) = place {
@@ -219,7 +222,8 @@ impl Marks {
         }
     }
 
-    /// Called while the key is missing. The marks of members stay, because they are those of the removals that have emptied it.
+    /// Called while the key is missing. The marks of members stay, because they are those of the removals
+    /// that have emptied it.
     pub(crate) fn keep_deletions(&mut self) {
         self.whole.retain(|mark| mark.is_removal());
     }
@@ -248,7 +252,8 @@ impl Marks {
         self.members.as_ref().map_or(0, |members| members.len())
     }
 
-    /// Records that the key now expires at `until_ms`, and calls `lose` with each mark that was to last longer.
+    /// Records that the key now expires at `until_ms`, and calls `lose` with each mark that was to last
+    /// longer.
     pub(crate) fn shorten(&mut self, until_ms: u64, mut lose: impl FnMut(&Mark)) {
         if until_ms < self.until_max_ms {
             self.until_max_ms = until_ms;

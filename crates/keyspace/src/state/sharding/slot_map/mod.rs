@@ -1,11 +1,12 @@
 //! The slot map: which shard owns which keys.
 //!
-//! A key belongs to the shard of its slot, unless a range rule (`ranges`) names another shard. During a slot migration (`moves`), some keys
-//! of a slot have moved and others have not. A key whose value was too large to migrate is *pinned* to its old shard. `plan` holds the
-//! rebalancing plan.
+//! A key belongs to the shard of its slot, unless a range rule (`ranges`) names another shard. During a slot
+//! migration (`moves`), some keys of a slot have moved and others have not. A key whose value was too large
+//! to migrate is *pinned* to its old shard. `plan` holds the rebalancing plan.
 //!
-//! Each shard stores a copy of the map in its replicated settings. That copy is correct for the shard's own keys, and the copy of shard 0
-//! is correct for all keys. The text format is `epoch count`, followed by these words:
+//! Each shard stores a copy of the map in its replicated settings. That copy is correct for the shard's own
+//! keys, and the copy of shard 0 is correct for all keys. The text format is `epoch count`, followed by these
+//! words:
 //!
 //! | word | meaning |
 //! |---|---|
@@ -36,7 +37,8 @@ pub const SHARDS_MAX: usize = 128;
 /// The replicated setting that holds the slot map. Without it there is one shard.
 pub const SLOT_MAP_SETTING: &str = "shards.map";
 
-/// The prefix of settings in shard 0. It is followed by the number of another shard, and the value lists the initial voters of that shard.
+/// The prefix of settings in shard 0. It is followed by the number of another shard, and the value lists the
+/// initial voters of that shard.
 pub const INITIAL_VOTERS_PREFIX: &str = "shards.founders.";
 
 /// The assignment of slots, key ranges and pinned keys to shards.
@@ -204,8 +206,8 @@ impl SlotMap {
         all
     }
 
-    /// Whether a shard has neither gained nor lost keys between the two maps. Equal ownership is not enough: keys may have moved away,
-    /// changed and moved back.
+    /// Whether a shard has neither gained nor lost keys between the two maps. Equal ownership is not enough:
+    /// keys may have moved away, changed and moved back.
     #[must_use]
     pub fn agrees_on(&self, other: &Self, shard: usize) -> bool {
         self.changed_at.get(shard).unwrap_or(&0) == other.changed_at.get(shard).unwrap_or(&0)

@@ -1,7 +1,8 @@
 //! Slot migrations: how the slot map changes, chunk by chunk.
 //!
-//! Each migrating key has a *rank*, made of its source shard, its target shard, its slot and a hash of its name. Keys migrate in rank
-//! order. A single number therefore describes the progress, and a chunk can be small however many keys a slot has.
+//! Each migrating key has a *rank*, made of its source shard, its target shard, its slot and a hash of its
+//! name. Keys migrate in rank order. A single number therefore describes the progress, and a chunk can be
+//! small however many keys a slot has.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -182,7 +183,8 @@ impl SlotMap {
         left.map(move |leg| MigrationLeg { ranks: leg.ranks.start.max(done)..leg.ranks.end, ..leg })
     }
 
-    /// The next leg of a migration. `None` means that all keys have moved, and the map can advance to [`Self::after`].
+    /// The next leg of a migration. `None` means that all keys have moved, and the map can advance to
+    /// [`Self::after`].
     #[must_use]
     pub fn next_leg(&self, of: &SlotMigration) -> Option<MigrationLeg> {
         self.legs_left(of).next()
@@ -224,8 +226,8 @@ impl SlotMap {
         }
     }
 
-    /// The map after the keys of a leg below rank `done` have moved, with the keys in `stay` pinned. `None` if that would pin too many
-    /// keys.
+    /// The map after the keys of a leg below rank `done` have moved, with the keys in `stay` pinned. `None`
+    /// if that would pin too many keys.
     pub(crate) fn advanced(&self, leg: &MigrationLeg, done: Rank, stay: Vec<Box<[u8]>>) -> Option<Self> {
         let (mut next, slot) = (self.next(&[leg.from, leg.to]), slot_at(done));
         if let SlotMigration::Slots(..) = leg.of {

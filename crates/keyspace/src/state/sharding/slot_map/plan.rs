@@ -1,5 +1,5 @@
-//! The rebalancing plan: the pending slot migrations and the reasons for them. It is a replicated setting of shard 0, and changes only
-//! while that shard is locked.
+//! The rebalancing plan: the pending slot migrations and the reasons for them. It is a replicated setting of
+//! shard 0, and changes only while that shard is locked.
 //!
 //! In the text format, the first line is `shards move ...`, and each further line is `time-ms words`.
 
@@ -70,7 +70,8 @@ impl RebalancePlan {
         self.moves.drain(..done.count());
     }
 
-    /// The slot map after the whole plan, and the number of slots left to migrate. That number is at least 1 while any work remains.
+    /// The slot map after the whole plan, and the number of slots left to migrate. That number is at least 1
+    /// while any work remains.
     #[must_use]
     pub fn outcome(&self, slot_map: &SlotMap) -> (SlotMap, usize) {
         let all = slot_map.in_progress().into_iter().chain(&self.moves);
@@ -146,7 +147,8 @@ impl Weights {
 }
 
 impl SlotMap {
-    /// The migrations that balance the first `shards` shards and drain all others. They start after the migration in progress.
+    /// The migrations that balance the first `shards` shards and drain all others. They start after the
+    /// migration in progress.
     #[must_use]
     pub fn balancing_moves(&self, shards: usize, weights: &Weights) -> Vec<SlotMigration> {
         let this = self.in_progress().map_or_else(|| self.clone(), |of| self.after(of));

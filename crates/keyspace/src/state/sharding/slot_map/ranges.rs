@@ -1,6 +1,7 @@
 //! Key ranges, which range rules assign to shards: `user:0..100`, `user:100..`, `city:a..m`.
 //!
-//! Like slots, ranges match the hash tag, so a `{tag}` keeps keys together here too. The end of a range is exclusive.
+//! Like slots, ranges match the hash tag, so a `{tag}` keeps keys together here too. The end of a range is
+//! exclusive.
 
 use std::cmp::Ordering;
 use std::fmt;

@@ -1,9 +1,10 @@
 //! The shard table: the shards of a cluster whose shards share one log.
 //!
-//! Such a shard is only a set of slots and key ranges. It decides which node cluster clients are sent to, and how figures are reported.
-//! Apply never reads the table, so moving slots between these shards moves no data.
+//! Such a shard is only a set of slots and key ranges. It decides which node cluster clients are sent to, and
+//! how figures are reported. Apply never reads the table, so moving slots between these shards moves no data.
 //!
-//! The text format is the [`SlotMap`] in the first line, followed by the [`RebalancePlan`], which holds the shard count and the history.
+//! The text format is the [`SlotMap`] in the first line, followed by the [`RebalancePlan`], which holds the
+//! shard count and the history.
 
 use std::fmt;
 
@@ -13,7 +14,8 @@ use super::plan::RebalancePlan;
 
 /// The replicated setting of log 0 that holds the table. Without it, each shard has its own log.
 pub const SHARD_TABLE_SETTING: &str = "shards.table";
-/// The replicated setting of log 0 that lists the advertised replica of each shard in the table, as node IDs separated by spaces.
+/// The replicated setting of log 0 that lists the advertised replica of each shard in the table, as node IDs
+/// separated by spaces.
 pub const ADVERTISED_SETTING: &str = "shards.advertised";
 
 /// The shards that share a log.
@@ -52,7 +54,8 @@ impl fmt::Display for ShardTable {
     }
 }
 
-/// The log of each shard. The logs differ by at most one shard, and one more group moves shards only into that group.
+/// The log of each shard. The logs differ by at most one shard, and one more group moves shards only into
+/// that group.
 fn logs_of_shards(shards: usize, groups: usize) -> Vec<usize> {
     let mut members = vec![Vec::from_iter(0..shards)];
     for count in 2..=groups {
@@ -66,7 +69,8 @@ fn logs_of_shards(shards: usize, groups: usize) -> Vec<usize> {
 }
 
 impl SlotMap {
-    /// The assignment of keys to `groups` logs, numbered from 1, if this is a shard table. Log 0 gets no keys.
+    /// The assignment of keys to `groups` logs, numbered from 1, if this is a shard table. Log 0 gets no
+    /// keys.
     #[must_use]
     pub fn in_groups(&self, shards: usize, groups: usize) -> Self {
         let logs = logs_of_shards(shards, groups);

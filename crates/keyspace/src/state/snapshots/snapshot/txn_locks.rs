@@ -1,6 +1,7 @@
 //! The snapshot encoding of the locks and outcomes of cross-shard transactions.
 //!
-//! Each record is one frame: its kind, three numbers that identify the transaction or other subject, and the fields listed for its kind.
+//! Each record is one frame: its kind, three numbers that identify the transaction or other subject, and the
+//! fields listed for its kind.
 
 use quorate_data::varint::{put_bytes, put_varint};
 
@@ -8,7 +9,8 @@ use crate::state::transactions::txn_locks::TxnLocks;
 
 /// Kinds of records.
 pub(crate) mod record {
-    /// A lock: coordinator shard, time of acquisition, time of the first attempt, whether it covers the whole shard.
+    /// A lock: coordinator shard, time of acquisition, time of the first attempt, whether it covers the whole
+    /// shard.
     pub(crate) const LOCK: u8 = 0;
     /// One key of a lock.
     pub(crate) const KEY: u8 = 1;
@@ -24,14 +26,16 @@ pub(crate) mod record {
     pub(crate) const SKIPPED_CLIENT: u8 = 6;
     /// The slot range of a lock: its first slot, and the slot after its last. Since cluster version 7.
     pub(crate) const SLOTS: u8 = 7;
-    /// A shared lock: time of acquisition, the prepared commands, the fingerprints of their keys. Since cluster version 7.
+    /// A shared lock: time of acquisition, the prepared commands, the fingerprints of their keys. Since
+    /// cluster version 7.
     pub(crate) const SHARED_LOCK: u8 = 8;
 }
 
 /// Longer writes are split into several records.
 const STEPS_BYTES: usize = 1 << 20;
 
-/// Calls `put` with the frame body of each record. There are none without locks, commit records, abort records or reservations.
+/// Calls `put` with the frame body of each record. There are none without locks, commit records, abort
+/// records or reservations.
 pub(super) fn put_txn_locks(txn_locks: &TxnLocks, put: &mut dyn FnMut(&mut Vec<u8>)) {
     let mut emit = |kind: u8, numbers: &[u64], bytes: &mut dyn Iterator<Item = &[u8]>| {
         let mut body = vec![kind];

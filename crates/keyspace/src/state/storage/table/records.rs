@@ -4,8 +4,9 @@ use quorate_memory::{Footprint, Mover, prefetch};
 
 use super::Record;
 
-/// The records in one page of 2 KiB. All tables use this page size, so the allocator can reuse every page. Growing arrays would fragment
-/// memory, because all segments of a table grow at the same pace and leave holes of sizes that are never needed again.
+/// The records in one page of 2 KiB. All tables use this page size, so the allocator can reuse every page.
+/// Growing arrays would fragment memory, because all segments of a table grow at the same pace and leave
+/// holes of sizes that are never needed again.
 const PAGE_LEN: usize = 32;
 
 /// A sequence of records.

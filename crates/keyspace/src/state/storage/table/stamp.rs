@@ -1,7 +1,8 @@
 //! The version, the expiry time and the access bits of a record, packed into 16 bytes.
 //!
-//! The first two are replicated state. The access bits are local to a node (R12). Reads write them through a shared reference, so the words
-//! are atomic. Concurrent reads store the same version and expiry time, so a race can lose only access bits.
+//! The first two are replicated state. The access bits are local to a node (R12). Reads write them through a
+//! shared reference, so the words are atomic. Concurrent reads store the same version and expiry time, so a
+//! race can lose only access bits.
 //!
 //! ```text
 //! version      56 bits | lower 8 access bits

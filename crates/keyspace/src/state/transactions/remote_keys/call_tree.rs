@@ -1,5 +1,5 @@
-//! The calls of a transaction with their answers. An answer is valid only after the same earlier calls to its shard, and a run may roll
-//! calls back. The calls to each shard therefore form a tree.
+//! The calls of a transaction with their answers. An answer is valid only after the same earlier calls to its
+//! shard, and a run may roll calls back. The calls to each shard therefore form a tree.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

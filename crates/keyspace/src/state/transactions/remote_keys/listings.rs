@@ -1,6 +1,8 @@
-//! Listings: the key names that SCAN, KEYS and DBSIZE get from each shard, so that a workspace need not load all keys.
+//! Listings: the key names that SCAN, KEYS and DBSIZE get from each shard, so that a workspace need not load
+//! all keys.
 //!
-//! All shards are locked, so a listing stays valid until the transaction ends. A run that lacks one notes its query, and is discarded.
+//! All shards are locked, so a listing stays valid until the transaction ends. A run that lacks one notes its
+//! query, and is discarded.
 
 use quorate_data::glob::Glob;
 use serde::{Deserialize, Serialize};
@@ -10,7 +12,8 @@ use crate::state::storage::table::Record;
 
 /// A page ends at a cursor position, so SCAN looks at a few keys beyond its COUNT.
 const PAGE_MARGIN: usize = 16;
-/// Each further range has this many times the keys listed so far. A script that scans to the end then needs few runs.
+/// Each further range has this many times the keys listed so far. A script that scans to the end then needs
+/// few runs.
 const RANGE_GROWTH: usize = 4;
 /// After this many listings, KEYS asks for all names instead of those that match one more pattern.
 const LISTINGS_MAX: usize = 8;

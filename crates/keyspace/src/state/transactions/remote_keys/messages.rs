@@ -1,4 +1,5 @@
-//! What the gateway node and the leader of a shard exchange about remote keys. The types are part of the wire format since cluster version 9.
+//! What the gateway node and the leader of a shard exchange about remote keys. The types are part of the wire
+//! format since cluster version 9.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -48,7 +49,8 @@ pub(crate) struct CallInputs {
 }
 
 impl CallInputs {
-    /// Whether an answer to these inputs is valid for the others. Memory may become short at any moment of a request.
+    /// Whether an answer to these inputs is valid for the others. Memory may become short at any moment of a
+    /// request.
     pub(super) fn has_same_effect(&self, other: &Self) -> bool {
         (self.time_ms, &self.slot_map, &self.captures) == (other.time_ms, &other.slot_map, &other.captures)
     }
@@ -121,7 +123,8 @@ impl Answer {
     }
 }
 
-/// Everything that a command would have left in the workspace of the gateway node, except its changes of remote keys.
+/// Everything that a command would have left in the workspace of the gateway node, except its changes of
+/// remote keys.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExecutedCall {
     /// In the protocol-neutral encoding.

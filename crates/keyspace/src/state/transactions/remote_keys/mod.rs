@@ -1,11 +1,15 @@
-//! Remote keys: the keys of a cross-shard transaction whose large values stay in a shard that the gateway node does not host.
+//! Remote keys: the keys of a cross-shard transaction whose large values stay in a shard that the gateway
+//! node does not host.
 //!
-//! A command on such a key becomes a [`Call`] to the leader of that shard. A run cannot wait for a message, so it notes the call, continues
-//! as if the key did not exist, and is discarded. The next run finds the [`Answer`]. Runs are deterministic, so each gets further than the last.
+//! A command on such a key becomes a [`Call`] to the leader of that shard. A run cannot wait for a message,
+//! so it notes the call, continues as if the key did not exist, and is discarded. The next run finds the
+//! [`Answer`]. Runs are deterministic, so each gets further than the last.
 //!
-//! The leader keeps nothing between two requests. Each request repeats the writes that the transaction has made to its remote keys.
+//! The leader keeps nothing between two requests. Each request repeats the writes that the transaction has
+//! made to its remote keys.
 //!
-//! Fetching a whole value is always correct. It is the fallback for every access to a remote key that is not a call.
+//! Fetching a whole value is always correct. It is the fallback for every access to a remote key that is not
+//! a call.
 
 mod call_tree;
 pub(crate) mod listings;
@@ -63,7 +67,8 @@ impl RemoteKeys {
 
     /// Makes the keys local whose values take at most `bytes_max`.
     pub fn need_whole_up_to(&mut self, bytes_max: usize) {
-        // A small key that a command needs with a large one has no size here, and must not take that one along.
+        // A small key that a command needs with a large one has no size here, and must not take that one
+        // along.
         let small = self.keys.iter().filter(|(_, value)| (1..=bytes_max).contains(&value.bytes));
         self.need_whole(small.map(|(key, _)| key.clone()).collect::<Vec<_>>());
     }
@@ -147,8 +152,8 @@ impl RemoteKeys {
         has_changed
     }
 
-    /// Makes a small key remote after this run, because a command needs it together with a remote key of its shard. Returns false if
-    /// another command needs it whole.
+    /// Makes a small key remote after this run, because a command needs it together with a remote key of its
+    /// shard. Returns false if another command needs it whole.
     pub(crate) fn try_add_small(&mut self, key: &[u8], shard: usize) -> bool {
         let is_allowed = !self.whole.contains(key);
         if is_allowed {

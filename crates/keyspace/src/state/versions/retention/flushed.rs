@@ -47,8 +47,8 @@ impl FlushedTables {
         }
     }
 
-    /// Called before a reference to a table is dropped. `scans` of the other references belong to scans. Returns the table's size if
-    /// this reference is the last.
+    /// Called before a reference to a table is dropped. `scans` of the other references belong to scans.
+    /// Returns the table's size if this reference is the last.
     pub(crate) fn release(&mut self, table: &Arc<Table>, scans: usize) -> TableSize {
         let is_it = |flushed: &Flushed| flushed.table.as_ptr() == Arc::as_ptr(table);
         let others = Arc::strong_count(table) - 1;

@@ -12,7 +12,8 @@ pub(crate) const RECORD_BYTES: usize = size_of::<Record>() + 13;
 /// A change of a string up to this length counts as a copy, without a comparison.
 const SHORT_STRING_BYTES_MAX: usize = 256;
 
-/// Whether the memory that a change leaves to the holders of an old version must be found by comparing the versions.
+/// Whether the memory that a change leaves to the holders of an old version must be found by comparing the
+/// versions.
 pub(crate) fn is_large(value: &Value) -> bool {
     match value {
         Value::String(string) => string.len() > SHORT_STRING_BYTES_MAX,

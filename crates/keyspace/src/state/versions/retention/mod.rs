@@ -1,4 +1,5 @@
-//! The memory of a keyspace that is not live data: its owners, their counts and their limits (R201). All of this is local to the node.
+//! The memory of a keyspace that is not live data: its owners, their counts and their limits (R201). All of
+//! this is local to the node.
 //!
 //! | module | contents |
 //! |---|---|

@@ -1,8 +1,9 @@
 //! Counts what each write leaves to the holders of old values (R202).
 //!
-//! Before a value that has a holder changes, it is cloned. *Settling* compares that clone with the live value, and frees it. What the live
-//! value has released, and the clone did not free, now belongs to the holder. Small changes of one entry are settled together, because each
-//! new clone makes the next change copy its path again.
+//! Before a value that has a holder changes, it is cloned. *Settling* compares that clone with the live
+//! value, and frees it. What the live value has released, and the clone did not free, now belongs to the
+//! holder. Small changes of one entry are settled together, because each new clone makes the next change copy
+//! its path again.
 
 use std::collections::BTreeMap;
 
@@ -91,7 +92,8 @@ fn rewritten_bytes(value: &Value, args: &[&[u8]]) -> usize {
 }
 
 impl Observers {
-    /// Called after the holders have saved a record that is about to change, or with `None` when its key was created.
+    /// Called after the holders have saved a record that is about to change, or with `None` when its key was
+    /// created.
     pub(crate) fn track_write(
         &mut self,
         db: usize,
@@ -150,7 +152,8 @@ impl Observers {
         tracks_growth.then(|| Before::Bytes(size(value, usize::MAX).bytes))
     }
 
-    /// Frees the clone of an old value. Of the `released` bytes, those that stay allocated go to the newest holder of the key.
+    /// Frees the clone of an old value. Of the `released` bytes, those that stay allocated go to the newest
+    /// holder of the key.
     fn charge_holder(
         &mut self,
         db: usize,
@@ -212,7 +215,8 @@ impl Keyspace {
                 self.settle_writes();
                 self.enforce_history_limit();
             }
-            // The undo log holds the old values anyway, but the history also has a record for each change. A rollback needs its swaps.
+            // The undo log holds the old values anyway, but the history also has a record for each change. A
+            // rollback needs its swaps.
             Some(undo) if !undo.has_swapped() && self.observers.excess_bytes() > WEIGHT_MAX => {
                 self.settle_writes();
                 while self.observers.excess_bytes() > 0 && self.drop_oldest_change() {}

@@ -24,7 +24,8 @@ fn write_and_ship(operator: &mut Operator, count: usize) {
     assert!(operator.run_until(60 * SECOND, is_shipped), "{}", operator.describe());
 }
 
-/// Reverts all volumes. With `ships_late`, the new log is longer than the abandoned one before a shipper sees it.
+/// Reverts all volumes. With `ships_late`, the new log is longer than the abandoned one before a shipper sees
+/// it.
 fn revert(nodes: usize, logs: &'static str, ships_late: bool) -> Operator {
     let mut operator = cluster(nodes, logs);
     (0..nodes).for_each(|n| operator.stop(n));
@@ -91,7 +92,8 @@ fn drain(operator: &mut Operator, n: usize) -> bool {
     reply.is_some_and(|reply| reply.as_error().is_none())
 }
 
-/// Replaces all three nodes of a spread cluster while the location fails. Returns the intervals that cannot be restored afterwards.
+/// Replaces all three nodes of a spread cluster while the location fails. Returns the intervals that cannot
+/// be restored afterwards.
 fn gaps_after_replacing_all_nodes() -> Vec<String> {
     let mut operator = (0..).map(Operator::new).find(|it| it.arbiter.is_none()).expect("some seed fits");
     operator.config.extend([("shards", "2"), ("shard-placement", "spread")]);
@@ -105,7 +107,8 @@ fn gaps_after_replacing_all_nodes() -> Vec<String> {
         (0..3 + n).for_each(|n| drop(operator.call(n, "SAVE")));
         operator.join(EAST, 1, 2);
         if n == 2 {
-            // The nodes that stay forget how far the log is shipped, so only the last replica with that log knows it.
+            // The nodes that stay forget how far the log is shipped, so only the last replica with that log
+            // knows it.
             (3..6).for_each(|n| operator.kill(n));
             (3..6).for_each(|n| operator.start(n));
         }

@@ -1,7 +1,9 @@
-//! The workload and its checkers. Each write increments its own field of a shared or a homed hash, so the field must end as 1.
+//! The workload and its checkers. Each write increments its own field of a shared or a homed hash, so the
+//! field must end as 1.
 //!
-//! Only a disaster that destroys data excuses a missing write, and only one that the destroyed region had executed and no other had
-//! confirmed. The lost-writes files are replayed, so a takeover alone excuses nothing but the writes that the replay lists as withheld.
+//! Only a disaster that destroys data excuses a missing write, and only one that the destroyed region had
+//! executed and no other had confirmed. The lost-writes files are replayed, so a takeover alone excuses
+//! nothing but the writes that the replay lists as withheld.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! A simulated operator of two to four active-active regions, who runs the runbooks while clients write in all regions.
+//! A simulated operator of two to four active-active regions, who runs the runbooks while clients write in
+//! all regions.
 //!
 //! - `procedures`: the runbooks, and the faults between them.
 //! - `replay`: the replay of a lost-writes file.
@@ -198,7 +199,8 @@ impl Operator {
         replies
     }
 
-    /// Repeats a command at the nodes of a region until `is_done` accepts the reply. Returns that, and the nodes that it has tried.
+    /// Repeats a command at the nodes of a region until `is_done` accepts the reply. Returns that, and the
+    /// nodes that it has tried.
     fn repeat(&mut self, r: usize, line: &str, is_done: impl Fn(&Value) -> bool) -> (Value, Vec<usize>) {
         let mut tried = Vec::new();
         let (words, end) = (vec![line.split(' ').map(Into::into).collect()], self.world.now() + PATIENCE);
@@ -227,7 +229,8 @@ impl Operator {
         (Value::Null, tried)
     }
 
-    /// Repeats a command until it succeeds, and returns the nodes that it has tried. The last one has executed it.
+    /// Repeats a command until it succeeds, and returns the nodes that it has tried. The last one has
+    /// executed it.
     fn insist(&mut self, r: usize, line: &str) -> Vec<usize> {
         self.note(format!("{}> {line}", NAMES[r]));
         self.repeat(r, line, |reply| reply.as_error().is_none()).1

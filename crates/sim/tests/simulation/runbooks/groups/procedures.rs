@@ -43,7 +43,8 @@ impl Operator {
         self.wait(500..5000);
     }
 
-    /// Cuts a region off from all others, or from one, so that the others may have different parts of its writes.
+    /// Cuts a region off from all others, or from one, so that the others may have different parts of its
+    /// writes.
     fn cut_off(&mut self, r: usize) {
         self.note(format!("{} is cut off", NAMES[r]));
         for other in (0..self.regions.len()).filter(|other| *other != r) {
@@ -83,7 +84,8 @@ impl Operator {
             let names = disk.list(DATA).into_iter().filter(|name| name.starts_with("lost-writes-"));
             Vec::from_iter(names.map(|name| disk.read(Path::new(DATA).join(name)).expect("it is listed")))
         };
-        // An attempt that fails on one node may have begun the join. Only that node is certain to have saved the writes.
+        // An attempt that fails on one node may have begun the join. Only that node is certain to have saved
+        // the writes.
         let nodes = tried.into_iter().rev();
         let files = nodes.map(files_of).find(|files| !files.is_empty()).unwrap_or_default();
 

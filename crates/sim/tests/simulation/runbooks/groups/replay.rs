@@ -1,4 +1,5 @@
-//! Replays a lost-writes file while clients write: with the planner of `quorate replay`, or as `redis-cli --pipe` does.
+//! Replays a lost-writes file while clients write: with the planner of `quorate replay`, or as
+//! `redis-cli --pipe` does.
 
 use std::io;
 

@@ -1,4 +1,5 @@
-//! `INCREX` at cluster version 6. All replicas at that version must agree, so this behaviour must never change.
+//! `INCREX` at cluster version 6. All replicas at that version must agree, so this behaviour must never
+//! change.
 
 use quorate_data::error::CommandError;
 use quorate_data::number::{IncrementError, increment_by_float, parse_f64, parse_i64};
@@ -75,7 +76,8 @@ impl<'a> Options<'a> {
     }
 }
 
-/// `INCREX key [BYINT n | BYFLOAT x] [LBOUND n] [UBOUND n] [SATURATE] [EX s | PX ms | EXAT s | PXAT ms | PERSIST] [ENX]`
+/// `INCREX key [BYINT n | BYFLOAT x] [LBOUND n] [UBOUND n] [SATURATE] [EX s | PX ms | EXAT s | PXAT ms |
+/// PERSIST] [ENX]`
 pub(super) fn increx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let options = Options::parse(ctx.args.get(2..).unwrap_or_default())?;
     let key = ctx.arg(1);
