@@ -130,6 +130,7 @@ style: tools workflows
 	./tests/command_names.py
 	./tests/injected_bugs.py --check
 	./tests/log_arguments.py
+	./tools/line_width.py
 	.venv/bin/ruff check --quiet . $(PYTHON_SCRIPTS)
 	.venv/bin/mypy --exclude '^tests/' . $(filter-out tests/%,$(PYTHON_SCRIPTS))
 	MYPYPATH=$(TESTS_IMPORT_PATH) .venv/bin/mypy tests $(filter tests/%,$(PYTHON_SCRIPTS))
