@@ -40,7 +40,7 @@ const INPUT_BYTES_MAX: usize = 1 << 20;
 /// function.
 const DEPTH_MAX: usize = 8;
 
-// See vendor/lua-src/lua-5.1.5/lguard.h.
+// See crates/script/lua/lguard.h.
 unsafe extern "C" {
     fn lua_isshallow(state: *mut lua_State) -> c_int;
     fn lua_forgetoverflow(state: *mut lua_State);

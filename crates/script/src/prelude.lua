@@ -1,6 +1,6 @@
 -- What every script finds around it. It runs once, when the interpreter is made, with Rust's functions in `native`. What Rust calls
 -- is returned by what follows, `alone.lua` or `shared.lua`. All names that scripts may see are put into one table here, and whatever scripts could share with each other
--- is locked: a script begins as if it were the first (R13). `guard` is an addition to Lua (vendor/lua-src/lua-5.1.5/lguard.h): with it tables
+-- is locked: a script begins as if it were the first (R13). `guard` is an addition to Lua (crates/script/lua/lguard.h): with it tables
 -- can be locked, all work is counted, and no address shows. `prelude5.lua` does the same for level 5, as well as it goes without.
 
 local native = ...

@@ -101,7 +101,7 @@ pub(super) struct Vm {
     run: EntryPoints,
     call: EntryPoints,
     load: Function,
-    /// Quorate's extension of Lua (vendor/lua-src/lua-5.1.5/lguard.h). Set from cluster version 6 on.
+    /// Quorate's extension of Lua (crates/script/lua/lguard.h). Set from cluster version 6 on.
     guard: Option<Function>,
     /// The functions, by name, of each library that is unmodified since it was loaded.
     loaded: BTreeMap<Sha, Table>,

@@ -13,7 +13,7 @@ use crate::vm::MemoryLimit;
 /// The longest string that is returned as a copy.
 const TEXT_BYTES_MAX: usize = 4096;
 
-// See vendor/lua-src/lua-5.1.5/lguard.h.
+// See crates/script/lua/lguard.h.
 unsafe extern "C" {
     fn lua_pushclosure(state: *mut lua_State, closure: *const c_void);
 }
