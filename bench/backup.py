@@ -15,7 +15,7 @@ import tempfile
 import threading
 import time
 
-from snapshot import VALUE_BYTES, Client, Node, Probe, encode, fill
+from lib.probe import VALUE_BYTES, Client, Node, Probe, encode, fill
 
 TICK = 0.01
 

@@ -2,7 +2,7 @@
 """Compares three Quorate nodes with Redis, Valkey and etcd on one machine. Prints Markdown.
 
 Each case runs all systems in interleaved rounds and reports medians. On a shared machine, only the ratios are meaningful. Needs a release
-build, and the Redis and Valkey that tests/install-tools installs.
+build, and the Redis and Valkey that tools/install-tools installs.
 
     bench/compare.py [--rounds 5] [--seconds 1] [--keys 1000000] [--binary target/release/quorate] [--baseline BINARY] [--set NAME=VALUE]
                      [--only set:1:50] [--rate 5000,10000] [--disk 0.3,1] [--json FILE] [--draw FOLDER]
@@ -38,10 +38,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from drawing import draw
-from generator import VALUE_BYTES, Load, build_load, fill, request
-from load import row, table
-from servers import (
+from lib.drawing import draw
+from lib.generator import VALUE_BYTES, Load, build_load, fill, request
+from lib.load import row, table
+from lib.servers import (
     QUORATE_PORT,
     REDIS,
     REDIS_PORT,
@@ -141,7 +141,7 @@ def print_versions(args: argparse.Namespace) -> None:
         if not binary:
             continue
         if not shutil.which(binary):
-            sys.exit(f"{binary} is missing" + (": run tests/install-tools" if system in PEERS else ""))
+            sys.exit(f"{binary} is missing" + (": run tools/install-tools" if system in PEERS else ""))
         version = subprocess.run([binary, "--version"], capture_output=True, text=True, check=True).stdout
         print(f"- {system}: {version.splitlines()[0]}")
 

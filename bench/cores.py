@@ -15,11 +15,11 @@ from collections.abc import Sequence
 from functools import partial
 from unittest.mock import patch
 
-import tls
-from generator import NUMBER, Load, fill, numbered, request
-from load import against, in_turn, row, table
-from servers import cpu_time
-from sharded import Cluster, run_parts
+from lib import tls
+from lib.generator import NUMBER, Load, fill, numbered, request
+from lib.load import against, in_turn, row, table
+from lib.servers import cpu_time
+from lib.sharded import Cluster, run_parts
 
 COLUMNS = ["commands/s", "main thread, µs per command", "all threads, µs per command"]
 HEAVY_KEYS, MEMBERS = 1000, 500

@@ -12,17 +12,16 @@ import argparse
 import itertools
 import json
 import random
-import socket
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from generator import NUMBER, ROOT, Load
-from load import against, in_turn, row, table
-from servers import QUORATE_PORT, REDIS_PORT, Servers, call, command, cpu_time, info, reply, start_quorate, wait, workspace
+from lib.generator import NUMBER, ROOT, Load
+from lib.load import against, in_turn, row, table
+from lib.pipelines import Line, send
+from lib.servers import QUORATE_PORT, REDIS_PORT, Servers, call, command, cpu_time, info, start_quorate, wait, workspace
 
-Line = Sequence[str | bytes | int]
 # Creates a key of about this many bytes, and returns a function that makes a random change to it.
 Shape = Callable[[str, int], Callable[[], Line]]
 
@@ -43,21 +42,6 @@ def record(n: int) -> dict[str, object]:
 
 
 DOCUMENT = compact({"customer": "Ann Example", "email": "ann@example.com", "items": [record(1000 + n) for n in range(10)]})
-
-
-def packed(line: Line) -> bytes:
-    words = [word if isinstance(word, bytes) else str(word).encode() for word in line]
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
-
-
-def send(lines: Iterable[Line], pipeline: int = 1, port: int = QUORATE_PORT) -> None:
-    """An error or a null among the replies ends the program."""
-    rest = iter(lines)
-    with socket.create_connection(("127.0.0.1", port), 120) as s, s.makefile("rb") as stream:
-        while batch := list(itertools.islice(rest, pipeline)):
-            s.sendall(b"".join(map(packed, batch)))
-            if None in [reply(stream) for _ in batch]:
-                sys.exit(f"{batch[0][:3]} has changed nothing")
 
 
 def document(key: str, value: object, path: Callable[[], str]) -> Callable[[], Line]:

@@ -10,10 +10,10 @@ over the three nodes: in total, and for the main thread (`node`), the log thread
 import argparse
 from functools import partial
 
-from generator import Load, build_load, fill, request
-from load import against, in_turn, row, table
-from servers import info, workspace
-from sharded import Cluster, add_options
+from lib.generator import Load, build_load, fill, request
+from lib.load import against, in_turn, row, table
+from lib.servers import info, workspace
+from lib.sharded import Cluster, add_options
 
 CLIENTS = (1, 50)
 COLUMNS = ["CPU µs per entry", "`node`", "`disk-log`", "other", "p50 ms", "commands/s", "commands per entry"]

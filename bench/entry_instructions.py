@@ -15,9 +15,9 @@ import subprocess
 import time
 from pathlib import Path
 
-from load import row, table
-from node_instructions import WITHOUT_PRCTL
-from servers import Servers, command, start_quorate, workspace
+from lib.load import row, table
+from lib.servers import Servers, command, start_quorate, workspace
+from lib.valgrind import WITHOUT_PRCTL
 
 PORT = 21_281
 COMMANDS, SECONDS = 300, 12

@@ -11,7 +11,7 @@ of one command, many of them per round trip.
     bench/families.py [--rounds 5] [--seconds 1] [--only NAME,...] [--pipeline 1,16] [--binary target/release/quorate] [--json FILE]
     bench/families.py --growth [--sizes 1000,10000,100000,1000000]
 
-Needs redis-benchmark, the Redis that tests/install-tools installs, and a release build of quorate.
+Needs redis-benchmark, the Redis that tools/install-tools installs, and a release build of quorate.
 """
 import argparse
 import asyncio
@@ -27,73 +27,12 @@ import tempfile
 import threading
 import time
 
-from servers import REDIS
+from lib.families import ROWS
+from lib.servers import REDIS
 
 PORT = {"quorate": 6403, "redis": 6503}
 KEYS = 100_000
-R = "__rand_int__"
-SCRIPT = "return redis.call('incr', KEYS[1])"
 LONG = "x" * 40
-
-# family, name, command; what stands before `<-` in a name is not there before the row begins.
-ROWS = [
-    ("strings", "SET", ["SET", f"s:{R}", "x" * 20]),
-    ("strings", "GET", ["GET", f"s:{R}"]),
-    ("strings", "INCR", ["INCR", f"i:{R}"]),
-    ("strings", "APPEND", ["APPEND", f"app:{R}", "abc"]),
-    ("strings", "MGET 10", ["MGET"] + [f"s:{R}"] * 10),
-    ("strings", "MSET 10", ["MSET"] + [f"s:{R}", "value"] * 10),
-    ("lists", "LPUSH", ["LPUSH", f"l:{R}", "element"]),
-    ("lists", "RPOP", ["RPOP", f"l:{R}"]),
-    ("lists", "LPUSH one list", ["LPUSH", "list", "element"]),
-    ("lists", "RPOP one list", ["RPOP", "list"]),
-    ("lists", "LRANGE 100", ["LRANGE", "list100", "0", "99"]),
-    ("lists", "LMOVE", ["LMOVE", "list100", "list100", "LEFT", "RIGHT"]),
-    ("sets", "SADD", ["SADD", f"set:{R}", R]),
-    ("sets", "SADD one set", ["SADD", "set", f"member:{R}"]),
-    ("sets", "SISMEMBER one set", ["SISMEMBER", "set", f"member:{R}"]),
-    ("sets", "SREM one set", ["SREM", "set", f"member:{R}"]),
-    ("sets", "SRANDMEMBER", ["SRANDMEMBER", "set1000"]),
-    ("sets", "SINTER 100", ["SINTER", "set100", "set1000"]),
-    ("sets", "SMEMBERS 100", ["SMEMBERS", "set100"]),
-    ("hashes", "HSET", ["HSET", f"h:{R}", "name", "value", "age", "42"]),
-    ("hashes", "HGET", ["HGET", f"h:{R}", "age"]),
-    ("hashes", "HINCRBY", ["HINCRBY", f"h:{R}", "age", "1"]),
-    ("hashes", "HSET one hash", ["HSET", "hash", f"field:{R}", "value"]),
-    ("hashes", "HGET one hash", ["HGET", "hash", f"field:{R}"]),
-    ("hashes", "HGETALL 100", ["HGETALL", "hash100"]),
-    ("sorted sets", "ZADD", ["ZADD", f"z:{R}", "1", R]),
-    ("sorted sets", "ZADD one set", ["ZADD", "zset", R, f"member:{R}"]),
-    ("sorted sets", "ZINCRBY one set", ["ZINCRBY", "zset", "1", f"member:{R}"]),
-    ("sorted sets", "ZSCORE one set", ["ZSCORE", "zset", f"member:{R}"]),
-    ("sorted sets", "ZRANK one set", ["ZRANK", "zset", f"member:{R}"]),
-    ("sorted sets", "ZRANGE 100", ["ZRANGE", "zset", "0", "99"]),
-    ("sorted sets", "ZRANGE by score", ["ZRANGE", "zset", R, "+inf", "BYSCORE", "LIMIT", "0", "10"]),
-    ("sorted sets", "ZPOPMIN one set", ["ZPOPMIN", "zset"]),
-    ("streams", "XADD", ["XADD", "stream", "*", "field", "value"]),
-    ("streams", "XADD MAXLEN ~", ["XADD", "stream2", "MAXLEN", "~", "1000", "*", "field", "value"]),
-    ("streams", "XRANGE 10", ["XRANGE", "stream", "-", "+", "COUNT", "10"]),
-    ("streams", "XREADGROUP", ["XREADGROUP", "GROUP", "g", "c", "COUNT", "1", "STREAMS", "stream", ">"]),
-    ("bitmaps", "SETBIT", ["SETBIT", f"b:{R}", "77", "1"]),
-    ("bitmaps", "GETBIT", ["GETBIT", "bits", "777"]),
-    ("bitmaps", "BITCOUNT 12 KB", ["BITCOUNT", "bits"]),
-    ("bitmaps", "BITFIELD", ["BITFIELD", f"b:{R}", "INCRBY", "u8", "0", "1"]),
-    ("HyperLogLog", "PFADD", ["PFADD", f"hll:{R}", R]),
-    ("HyperLogLog", "PFADD one", ["PFADD", "hll", f"element:{R}"]),
-    ("HyperLogLog", "PFCOUNT one", ["PFCOUNT", "hll"]),
-    ("HyperLogLog", "PFCOUNT two", ["PFCOUNT", "hll", "hll2"]),
-    ("geo", "GEOADD", ["GEOADD", "geo", "13.361", "38.115", f"place:{R}"]),
-    ("geo", "GEOPOS", ["GEOPOS", "places", "place:17"]),
-    ("geo", "GEOSEARCH", ["GEOSEARCH", "places", "FROMLONLAT", "15", "37", "BYRADIUS", "50", "km"]),
-    ("scripts", "EVAL", ["EVAL", SCRIPT, "1", f"i:{R}"]),
-    ("scripts", "EVAL_RO", ["EVAL_RO", "return redis.call('get', KEYS[1])", "1", f"s:{R}"]),
-    ("expiry", "SET EX", ["SET", f"e:{R}", "value", "EX", "100"]),
-    ("expiry", "EXPIRE", ["EXPIRE", f"s:{R}", "1000"]),
-    ("expiry", "TTL", ["TTL", f"s:{R}"]),
-    ("keys", "DEL", ["DEL", f"s:{R}"]),
-    ("keys", "EXISTS", ["EXISTS", f"s:{R}"]),
-    ("keys", "SORT 100", ["SORT", "list100", "ALPHA", "LIMIT", "0", "10"]),
-]
 
 
 def pack(*words):

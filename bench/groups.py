@@ -14,9 +14,9 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
-from generator import KEY_COUNT, NUMBER, Load, request
-from load import against, in_turn, row, table
-from sharded import Cluster, run_parts
+from lib.generator import KEY_COUNT, NUMBER, Load, request
+from lib.load import against, in_turn, row, table
+from lib.sharded import Cluster, run_parts
 
 SHARDS = 18
 PIPELINE = 16

@@ -9,8 +9,8 @@ import os
 import statistics
 import time
 
-from load import against, row, table
-from servers import Servers, cpu_time, start_etcd, start_quorate, workspace
+from lib.load import against, row, table
+from lib.servers import Servers, cpu_time, start_etcd, start_quorate, workspace
 
 FIRST_PORT = 21_241
 NODES = 3

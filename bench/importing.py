@@ -15,7 +15,7 @@ import subprocess
 import tempfile
 import time
 
-from servers import QUORATE_PORT, REDIS, REDIS_PORT, Servers, ask, command, start_quorate, start_redis, wait
+from lib.servers import QUORATE_PORT, REDIS, REDIS_PORT, Servers, ask, command, start_quorate, start_redis, wait
 
 STEP = 20_000
 FILL = """

@@ -15,8 +15,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from servers import REDIS
-from snapshot import Client, Node
+from lib.probe import Client, Node
+from lib.servers import REDIS
 
 PORT = 6441
 ROOT = Path(__file__).resolve().parent.parent

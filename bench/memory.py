@@ -18,7 +18,7 @@ import sys
 import tempfile
 import time
 
-from servers import REDIS
+from lib.servers import REDIS
 
 PORT = {"quorate": 6402, "redis": 6502}
 BATCH = 2000

@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from load import Group, Request, against, drive, encode, in_turn, row, table, waits
-from servers import command, wait
-from sharded import KEYS, PORTS, Cluster, run_parts
+from lib.load import Group, Request, against, drive, encode, in_turn, row, table, waits
+from lib.servers import command, wait
+from lib.sharded import KEYS, PORTS, Cluster, run_parts
 
 CLIENTS = 10
 VALUE = "v" * 1000

@@ -12,13 +12,12 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from load import row, table
-from servers import Servers, command, wait
+from lib.load import row, table
+from lib.servers import Servers, command, wait
+from lib.valgrind import WITHOUT_PRCTL
 
 PORT = 21_291
 COMMANDS = 160_000
-# Valgrind takes the vDSO away, but prctl(PR_GET_AUXV) still names it. Without that call rustix reads /proc/self/auxv, which valgrind corrects.
-WITHOUT_PRCTL = ["strace", "--seccomp-bpf", "-D", "-o", "/dev/null", "-f", "-e", "trace=prctl", "-e", "inject=prctl:error=EINVAL"]
 
 
 def count(binary: str, rounds: int, folder: Path) -> list[float]:

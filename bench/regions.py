@@ -12,7 +12,6 @@ import signal
 import socket
 import statistics
 import time
-from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -20,22 +19,14 @@ from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
-from generator import Load, fill, request
-from load import against, in_turn, row, table
-from servers import QUORATE_PORT, Servers, call, command, info, leader_port, process_cpu_ns, start_quorate
-from sharded import run_parts
+from lib.generator import Load, fill, request
+from lib.load import against, in_turn, row, table
+from lib.regions import SET, until
+from lib.servers import QUORATE_PORT, Servers, call, command, info, leader_port, process_cpu_ns, start_quorate
+from lib.sharded import run_parts
 
-SET = Load(request("SET"), pipeline=16)
 STEADY_RATE = 10_000
 MISSED_WRITES = 5_000_000
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 900
-    while not condition():
-        if time.monotonic() > deadline:
-            raise SystemExit("timed out")
-        time.sleep(0.02)
 
 
 class Dev:

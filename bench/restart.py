@@ -12,8 +12,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from servers import REDIS
-from snapshot import PORT, Client, Node, encode
+from lib.probe import PORT, Client, Node, encode
+from lib.servers import REDIS
 
 TOGETHER = 1000
 VALUE = b"x" * 100

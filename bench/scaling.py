@@ -16,9 +16,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from load import encode, row, table
-from node_instructions import WITHOUT_PRCTL
-from servers import Servers, command, info, reply, wait
+from lib.load import encode, row, table
+from lib.servers import Servers, command, info, reply, wait
+from lib.valgrind import WITHOUT_PRCTL
 
 PORT = 21_292
 # The measured commands of a scenario with state, each in its own log entry.

@@ -24,10 +24,10 @@ from itertools import accumulate, chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from documents import send
-from generator import NUMBER, ROOT, Load, build_load, request
-from load import against, in_turn, row, table
-from servers import QUORATE_PORT, Servers, ask, call, command, cpu_time, info, on_own_core, start_quorate, workspace
+from lib.generator import NUMBER, ROOT, Load, build_load, request
+from lib.load import against, in_turn, row, table
+from lib.pipelines import send
+from lib.servers import QUORATE_PORT, Servers, ask, call, command, cpu_time, info, on_own_core, start_quorate, workspace
 
 RATE_RATIO_MIN, QUERY_RATIO_MAX = 0.98, 2
 SECOND_PORT = QUORATE_PORT + 10

@@ -20,10 +20,10 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from generator import Load, fill, request
-from load import Group, Request, against, drive, encode, in_turn, row, table
-from servers import ask, cpu_time
-from sharded import REQUESTS, VALUE, Cluster, run_parts
+from lib.generator import Load, fill, request
+from lib.load import Group, Request, against, drive, encode, in_turn, row, table
+from lib.servers import ask, cpu_time
+from lib.sharded import REQUESTS, VALUE, Cluster, run_parts
 
 CLIENTS = 50
 PIPELINE = 16

@@ -9,9 +9,9 @@ import threading
 import time
 from collections import defaultdict
 
-from generator import Load, build_load, fill, request
-from load import row, table
-from servers import QUORATE_PORT, info, leader_port, start_quorate, workspace
+from lib.generator import Load, build_load, fill, request
+from lib.load import row, table
+from lib.servers import QUORATE_PORT, info, leader_port, start_quorate, workspace
 
 PORTS = range(QUORATE_PORT, QUORATE_PORT + 3)
 SAMPLE_SECONDS = 0.2

@@ -13,8 +13,8 @@ import time
 from collections.abc import Awaitable, Callable
 
 import redis.asyncio as redis
-from servers import REDIS
-from snapshot import Client, Node
+from lib.probe import Client, Node
+from lib.servers import REDIS
 
 # The origin takes so long, and what it says lives for so long.
 ORIGIN, LIFE_MS = 0.1, 1000

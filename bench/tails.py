@@ -18,9 +18,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from generator import Load, build_load, request
-from servers import QUORATE_PORT, Servers, leader_port, slow_disk, start_quorate, workspace
-from snapshot import Client, encode
+from lib.generator import Load, build_load, request
+from lib.probe import Client, encode
+from lib.servers import QUORATE_PORT, Servers, leader_port, slow_disk, start_quorate, workspace
 
 KEYS = 1_000_000
 MEMBERS = 2_000_000

@@ -6,11 +6,11 @@ The compiler optimizes code that never runs here for size. Add a feature to this
 
 import argparse
 
-from active_regions import Group
-from families import ROWS, R
-from generator import KEY, NUMBER, Load, fill, request
-from servers import QUORATE_PORT, call, leader_port, start_quorate, workspace
-from sharded import Cluster
+from lib.families import ROWS, R
+from lib.generator import KEY, NUMBER, Load, fill, request
+from lib.regions import Group
+from lib.servers import QUORATE_PORT, call, leader_port, start_quorate, workspace
+from lib.sharded import Cluster
 
 MIXES = ("set", "get", "mixed", "set+get", "set+publish", "multi-get", "eval_ro")
 TRANSACTION = ["MULTI", ";", *request("set"), ";", "INCR", f"count:{NUMBER}", ";", "EXEC"]

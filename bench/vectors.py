@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from documents import Line, packed
-from generator import ROOT
-from load import against, row, table
-from servers import QUORATE_PORT, REDIS, REDIS_PORT, Servers, call, cpu_time, reply, start_quorate, start_redis, workspace
+from lib.generator import ROOT
+from lib.load import against, row, table
+from lib.pipelines import Line, packed
+from lib.servers import QUORATE_PORT, REDIS, REDIS_PORT, Servers, call, cpu_time, reply, start_quorate, start_redis, workspace
 
 K, M, EF_CONSTRUCTION, EF_RUNTIME = 10, 16, 200, 50
 RECALL_MIN = 0.95

@@ -13,9 +13,9 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from servers import CpuTime, Servers, call, cpu_time
+from lib.servers import CpuTime, Servers, call, cpu_time
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 # The generator replaces this text with the number of a random key.
 NUMBER = "#" * 12
 KEY = f"key:{NUMBER}"

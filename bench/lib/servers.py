@@ -17,11 +17,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-from load import encode
+from lib.load import encode
 
 QUORATE_PORT, REDIS_PORT, ETCD_PORT = 6401, 6501, 6701
-# tests/install-tools installs these. A distribution's redis-server is usually several releases older.
-TOOLS = Path(__file__).resolve().parent.parent / ".tools"
+# tools/install-tools installs these. A distribution's redis-server is usually several releases older.
+TOOLS = Path(__file__).resolve().parents[2] / ".tools"
 REDIS, VALKEY = str(TOOLS / "redis/bin/redis-server"), str(TOOLS / "valkey/bin/valkey-server")
 IN_MEMORY = "/dev/shm"
 # Servers are idle if they use less than this share of a CPU for one interval.

@@ -10,8 +10,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from load import Request, encode
-from servers import More, Servers, call, command, nothing_more, wait, workspace
+from lib.load import Request, encode
+from lib.servers import More, Servers, call, command, nothing_more, wait, workspace
 
 KEYS = [f"key:{n}" for n in range(50_000)]
 VALUE = "x" * 16
