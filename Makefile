@@ -1,6 +1,6 @@
 # `make cluster` starts three nodes. The test targets are `make check` while editing, `make test` before a commit and in CI,
 # `make test-extended` before a feature is merged and nightly, and `make test-all` before a release.
-# They install their tools into the checkout: see tests/install-tools.
+# They install their tools into the checkout: see tools/install-tools.
 
 PYTHON ?= python3
 BINARY := target/release/quorate
@@ -21,8 +21,8 @@ MARKS := not extended
 WORKERS ?= 4
 PYTEST = . .venv/bin/activate && QUORATE_BINARY=$${QUORATE_BINARY:-$(abspath target/debug/quorate)} \
 	pytest -q -n $(WORKERS) --dist loadgroup --no-loadscope-reorder
-NEXTEST := QUORATE_TEST_INJECTION=required cargo nextest run $(ALL) --tests --config 'target."cfg(unix)".runner = ["$(CURDIR)/tests/timed-test"]'
-PHASES = ./tests/prerequisites test && MAKE=$(MAKE) ./tests/phases
+NEXTEST := QUORATE_TEST_INJECTION=required cargo nextest run $(ALL) --tests --config 'target."cfg(unix)".runner = ["$(CURDIR)/tools/timed-test"]'
+PHASES = ./tools/prerequisites test && MAKE=$(MAKE) ./tools/phases
 
 # Options of `quorate dev` for `make cluster`, such as ARGS="--port 8001".
 ARGS :=
@@ -44,7 +44,7 @@ COVERAGE ?= target/coverage
 
 # ruff and mypy find *.py themselves, but not the scripts that only their first line identifies as Python.
 PYTHON_SCRIPTS = $(shell git grep --untracked -nI '^.!/.*python' -- ':!*.py' | sed -n 's/^\([^:]*\):1:.*/\1/p')
-# mypy checks tests/ separately, with pytest's import path, because bench/ has modules of the same names.
+# mypy checks tests/ separately, with pytest's import path.
 TESTS_IMPORT_PATH = clients/python$(shell sed -n '/^pythonpath =/ { s///; s| |:tests/|gp }' tests/pytest.ini)
 
 # The released commits, newest last. A release's binary is built unless QUORATE_RELEASED names one.
@@ -52,27 +52,27 @@ RELEASES := 9da9938 e05e00e b60eeed a73f3298
 RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
-.PHONY: demo cluster build optimized dist tuning check test test-extended test-all programs test-programs lint style workflows clippy doc deny advisories \
+.PHONY: demo cluster build optimized dist tuning check test test-extended test-all programs test-programs lint style workflows clippy doc docs deny advisories \
 	quick unit unit-extended e2e e2e-extended spread-applications sharded sharded-shared sharded-separate release-e2e failover small transfer upgrade upgrades golden bench \
 	tools extended-tools bytecode \
 	simulator sim operator soak storms few-seeds operator-groups operator-seeds operator-bugs instructions ageing fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
-	@./tests/prerequisites build
+	@./tools/prerequisites build
 	$(BUILD_DEMO)
 	target/demo/quorate demo
 
 cluster: ## three unoptimized nodes on ports 7001 to 7003, with their data in quorate-dev; Ctrl-C stops them
-	@./tests/prerequisites cluster
+	@./tools/prerequisites cluster
 	$(BUILD_DEMO)
 	target/demo/quorate dev $(ARGS)
 
 build: ## target/release/quorate: the binary that `cargo install` builds
-	@./tests/prerequisites build
+	@./tools/prerequisites build
 	cargo build --release --locked -p quorate
 
 optimized: ## target/optimized/quorate: the fastest binary, with line tables, for packages and the image
-	@./tests/prerequisites optimized
+	@./tools/prerequisites optimized
 	LLVM="$(LLVM)" ./deploy/optimize
 
 ifeq ($(origin BINARY),file)
@@ -90,10 +90,10 @@ check: ## formatting, linters and the command tests
 	@$(PHASES) tools +style clippy quick
 
 test: ## a check of every promise, feature and released format, within the budget of docs/internals/build.md; CI runs this
-	@$(PHASES) --budget tests/budgets/test.json +programs tools style deny bytecode wait test-programs clippy e2e unit
+	@$(PHASES) --budget tools/budgets/test.json +programs tools style deny bytecode wait test-programs clippy e2e unit
 
 test-extended: ## the tests marked `extended`: full sizes, most libraries, more seeds, and the runs with injected bugs
-	@$(PHASES) --budget tests/budgets/test-extended.json +programs tools wait test-programs simulator +few-seeds +unit-extended e2e-extended
+	@$(PHASES) --budget tools/budgets/test-extended.json +programs tools wait test-programs simulator +few-seeds +unit-extended e2e-extended
 
 test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the packaged binary, failover times, and upgrades
 	@export SEEDS=500; $(PHASES) test test-extended doc instructions sim operator-seeds fuzz sharded spread-applications release-e2e failover upgrades
@@ -125,11 +125,11 @@ workflows: tools ## the GitHub workflows
 
 style: tools workflows
 	./deploy/version --check
-	./tests/links.py
-	./tests/layers.py
-	./tests/command_names.py
-	./tests/injected_bugs.py --check
-	./tests/log_arguments.py
+	./tools/links.py
+	./tools/layers.py
+	./tools/command_names.py
+	./tools/injected_bugs.py --check
+	./tools/log_arguments.py
 	./tools/line_width.py
 	.venv/bin/ruff check --quiet . $(PYTHON_SCRIPTS)
 	.venv/bin/mypy --exclude '^tests/' . $(filter-out tests/%,$(PYTHON_SCRIPTS))
@@ -146,6 +146,10 @@ clippy:
 
 doc:
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc $(ALL) --no-deps --document-private-items
+
+docs: tools ## regenerate the reference pages of commands, parameters and metrics, and the Helm chart's list of parameters
+	UPDATE_DOCS=1 $(NEXTEST) -E 'binary(compatibility_doc) or binary(configuration_doc) or test(the_document_lists_all)'
+	./tests/deploy/chart_parameters.py
 
 quick: tools
 	cargo nextest run $(ALL) --profile quick --test commands --test compatibility_doc $(FILTER)
@@ -173,7 +177,7 @@ operator-bugs: tools ## the simulated operator finds injected bugs without a sce
 	$(NEXTEST) --run-ignored all --success-output final the_operator_finds
 
 soak: ## like sim, with a faster binary that takes longer to build; for thousands of seeds (needs LLVM)
-	LLVM=$(LLVM) ./tests/soak $(SEEDS) $(FIRST)
+	LLVM=$(LLVM) ./tools/soak $(SEEDS) $(FIRST)
 
 # The simulator's own tests cover the first 12 seeds.
 few-seeds: simulator
@@ -183,7 +187,7 @@ storms: instructions ## 100 simulation runs and the instruction counts
 	$(MAKE) sim SEEDS=100 FIRST=0
 
 instructions: ## fail if a command needs more CPU instructions than bench/instructions.txt records, or than it is charged for
-	./tests/install-tools valgrind
+	./tools/install-tools valgrind
 	./bench/instructions --check
 	./bench/charges
 
@@ -201,10 +205,10 @@ coverage: ## line coverage of log, replica and cluster by the Rust tests and 60 
 	@test -x $(LLVM)/llvm-profdata || { echo "no $(LLVM)/llvm-profdata: install the llvm of rustc's version"; exit 1; }
 	rm -rf $(COVERAGE)/profiles && mkdir -p $(COVERAGE)/profiles
 	RUSTFLAGS="-C instrument-coverage" CARGO_TARGET_DIR=$(COVERAGE) \
-		LLVM_PROFILE_FILE=$(abspath $(COVERAGE))/profiles/%p-%8m.profraw ./tests/coverage-run
+		LLVM_PROFILE_FILE=$(abspath $(COVERAGE))/profiles/%p-%8m.profraw ./tools/coverage-run
 	$(LLVM)/llvm-profdata merge -sparse $(COVERAGE)/profiles/*.profraw -o $(COVERAGE)/all.profdata
 	$(LLVM)/llvm-cov export -format=lcov -instr-profile $(COVERAGE)/all.profdata \
-		$$(sed 's/^/-object /' $(COVERAGE)/programs) | ./tests/coverage.py $(MISSED) 85 log replica cluster
+		$$(sed 's/^/-object /' $(COVERAGE)/programs) | ./tools/coverage.py $(MISSED) 85 log replica cluster
 
 e2e: $(if $(findstring not extended,$(MARKS)),tools,extended-tools) programs ## process tests with real clients; select some with TESTS=tests/security
 	$(PYTEST) -m "$(MARKS)" $(TESTS)
@@ -231,7 +235,7 @@ failover: tools build ## writes pause for less than 1 s after each of 20 kills, 
 	QUORATE_BINARY=$(abspath $(BINARY)) .venv/bin/pytest -q --long tests/raft/test_failover.py tests/raft/test_partition.py::test_cut_of_the_leader
 
 small: tools build ## memory-exhaustion tests against nodes limited to 1 GB each (needs root)
-	QUORATE_BINARY=$(abspath tests/limited) .venv/bin/pytest -q -n 2 tests/memory/test_hostile_clients.py tests/memory/test_client_memory.py \
+	QUORATE_BINARY=$(abspath tools/limited) .venv/bin/pytest -q -n 2 tests/memory/test_hostile_clients.py tests/memory/test_client_memory.py \
 		tests/memory/test_queue_memory.py tests/commands/test_scripts.py
 
 transfer: tools build ## live import from Redis and Valkey, and replication to them, at 5,000 writes per second
@@ -256,10 +260,10 @@ bench: tools build ## compare with Redis with two asynchronous replicas
 	$(PYTHON) bench/compare.py
 
 tools:
-	./tests/install-tools
+	./tools/install-tools
 
 extended-tools: tools
-	./tests/install-tools search-libraries kubernetes applications
+	./tools/install-tools search-libraries kubernetes applications
 
 # Caches the bytecode of the tests. Otherwise each worker of pytest would compile all of them.
 bytecode: tools

@@ -4,20 +4,22 @@ import json
 import os
 import shutil
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
-from application import Application
+from support.active_regions import region
+from support.application import Application
+from support.cluster import ENVIRONMENT, LOGS, NO_FAILOVER, REPOSITORY, SHARD_LOGS, SLOW_ELECTIONS, Cluster
+from support.proxy import start_proxy
+from support.tls import certificates
+from support.transfer import beside
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from cluster import ENVIRONMENT, LOGS, NO_FAILOVER, REPOSITORY, SHARD_LOGS, SLOW_ELECTIONS, Cluster  # noqa: E402
+# Every test can use these fixtures.
+__all__ = ["beside", "certificates", "region", "start_proxy"]
 
 LOG_TAIL_CHARACTERS = 6_000
 FIGURES = "figures"
 # A test that is skipped for a missing tool names this script in its reason.
-INSTALLER = "tests/install-tools"
+INSTALLER = "tools/install-tools"
 TIMINGS = {"slow_elections": SLOW_ELECTIONS, "no_failover": NO_FAILOVER}
 LONGEST = ("test_torture", "test_matrix", "test_moving")
 

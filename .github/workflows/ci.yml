@@ -24,11 +24,11 @@ jobs:
       - uses: actions/setup-node@v4
         with:
           node-version: 26
-      # tests/install-tools uses it to fetch newer Redis versions, Valkey, SeaweedFS, Helm, cargo-deny and actionlint.
+      # tools/install-tools uses it to fetch newer Redis versions, Valkey, SeaweedFS, Helm, cargo-deny and actionlint.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      # Otherwise tests/install-tools compiles it.
+      # Otherwise tools/install-tools compiles it.
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest

@@ -70,7 +70,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      # Otherwise tests/install-tools compiles it.
+      # Otherwise tools/install-tools compiles it.
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest

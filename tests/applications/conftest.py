@@ -13,11 +13,10 @@ first batch on Redis, the second on Quorate, and the third after the leader is k
 import os
 
 import pytest
-from cluster import eventually
-from resp_client import as_map
-from test_groups import wait_groups
-from test_proxy import start_proxy  # noqa: F401
-from transfer import Beside, addr, quorate
+from support.cluster import eventually
+from support.resp_client import as_map
+from support.shards import wait_groups
+from support.transfer import Beside, addr, quorate
 
 LOG_TAIL_CHARACTERS = 6_000
 # Background work may be in flight at the kill. TRYAGAIN is the reply of a node to the proxy, which asks whether it has caught up.
@@ -150,7 +149,7 @@ def install(tmp_path):
 
 
 @pytest.fixture(params=ROUTES)
-def route(request, make_cluster, beside, start_proxy):  # noqa: F811
+def route(request, make_cluster, beside, start_proxy):
     if request.param == "spread":
         cluster = make_cluster(["announce-mode=standalone", "shards=6", "shard-placement=spread", "shard-groups=2"]).start(6)
         return ThroughGroups(cluster, beside, start_proxy)

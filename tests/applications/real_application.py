@@ -11,7 +11,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, ClassVar
 
-from cluster import REPOSITORY, eventually
+from support.cluster import REPOSITORY, eventually
 
 INSTALLED = REPOSITORY / ".tools" / "applications"
 DEBIAN = INSTALLED / "debian"
@@ -30,7 +30,7 @@ class Installation:
 
     def __init__(self, folder: Path) -> None:
         missing = [str(program) for program in self.programs if not program.exists()]
-        assert not missing, f"not installed: {', '.join(missing)}. Run `tests/install-tools applications`"
+        assert not missing, f"not installed: {', '.join(missing)}. Run `tools/install-tools applications`"
 
         folder.mkdir()
         self.folder = folder

@@ -6,8 +6,8 @@ import uuid
 from pathlib import Path
 
 import pytest
-from cluster import free_ports
 from real_application import DEBIAN, RealApplication
+from support.cluster import free_ports
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
 

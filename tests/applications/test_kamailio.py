@@ -5,8 +5,8 @@ import re
 import socket
 
 import pytest
-from cluster import free_ports
 from real_application import DEBIAN, DEBIAN_LIBRARIES, LIMIT_S, RealApplication, http
+from support.cluster import free_ports
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
 

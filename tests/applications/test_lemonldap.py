@@ -6,8 +6,8 @@ import os
 import pwd
 
 import pytest
-from cluster import free_ports
 from real_application import DEBIAN, DEBIAN_LIBRARIES, RealApplication, http
+from support.cluster import free_ports
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
 

@@ -5,8 +5,8 @@ import random
 import re
 
 import pytest
-from cluster import eventually, free_ports
 from real_application import DEBIAN, LIMIT_S, RealApplication, http
+from support.cluster import eventually, free_ports
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
 

@@ -7,9 +7,9 @@ import re
 from functools import partial
 
 import pytest
-from cluster import REPOSITORY, free_ports
 from real_application import Installation, RealApplication, http
-from store import sockets_of
+from support.cluster import REPOSITORY, free_ports
+from support.store import sockets_of
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
 

@@ -5,28 +5,17 @@ import gzip
 import itertools
 import json
 import os
-import re
 import shutil
-import subprocess
 import threading
 import time
 from datetime import UTC, datetime
 
 import pytest
-from cluster import LOGS, PATIENCE, binary, eventually
-from resp_client import ErrorReply
-from test_shards import grow
-
-
-def quorate(*line, code=0):
-    done = subprocess.run([binary(), *map(str, line)], capture_output=True, text=True, timeout=PATIENCE)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout if code == 0 else done.stderr
-
-
-def backup(node, folder, *more):
-    said = quorate("backup", "--addr", f"127.0.0.1:{node.port}", "--to", folder, *more)
-    return said.split(": ")[0]
+from support.backups import backup, following, last_entry, now, read_on, state_of
+from support.cluster import LOGS, eventually
+from support.command_line import quorate
+from support.resp_client import ErrorReply
+from support.shards import grow
 
 
 @pytest.fixture
@@ -110,42 +99,6 @@ def test_a_copy_of_a_folder_undoes_a_flushall(server, tmp_path):
     said = quorate("restore", copy, *into, "--before", loss["point"])
     assert said.startswith("301 keys match: 300 restored, 1 exist and were left")
     assert server.call("MGET", "last", "k:1", "k:299") == [b"1", b"newer", b"299"]
-
-
-@contextlib.contextmanager
-def following(node, folder, *more):
-    line = [binary(), "backup", "--follow", "--addr", f"127.0.0.1:{node.port}", "--to", folder, *more]
-    with subprocess.Popen(line, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as follower:
-        try:
-            yield follower
-            assert follower.poll() is None, follower.stderr.read()
-        finally:
-            follower.kill()
-
-
-def last_entry(folder):
-    """How far the files in a folder of backups reach, in all shards together."""
-    ends = {}
-    for path in folder.glob("2*"):
-        shard, last = re.search(r"(shard\d+)?\.(?:\d+-)?(\d+)-\d+\.[a-z.]+$", path.name).groups()
-        ends[shard] = max(ends.get(shard, 0), int(last))
-    return sum(ends.values())
-
-
-def now():
-    """For --time: after all that was answered, and before all that is sent."""
-    time.sleep(0.02)
-    moment = datetime.now(UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3]
-    time.sleep(0.02)
-    return moment
-
-
-def state_of(node):
-    """How to ask `quorate restore` for what a node has now, and what it says then. No entry names a moment of several shards."""
-    if LOGS > 1:
-        return ["--time", now()], f"whole: {node.call('DBSIZE')} keys"
-    index, digest = node.digest()
-    return ["--before", f"{index + 1}:1"], f"entry {index}, digest {digest}"
 
 
 def assert_same_state(folder, moment, said):
@@ -274,7 +227,7 @@ def test_what_follows_goes_on_after_a_pause_and_a_wrong_address_ends_it(server, 
         with following(server, folder):
             server.call("SET", f"k:{n}", n)
             end, wanted = server.digest(), state_of(server)
-            eventually(lambda: folder.exists() and last_entry(folder) >= end[0], "the log is there")  # noqa: B023
+            eventually(lambda: folder.exists() and last_entry(folder) >= end[0], "the log is there")
     assert len(list(folder.glob("*.quorate.zst"))) == 1
     assert_same_state(folder, *wanted)
     server.terminate()
@@ -295,13 +248,6 @@ def test_the_newest_stay(server, tmp_path):
     assert sorted(map(str, tmp_path.glob("*.quorate*"))) == sorted([str(other), *files[2:]])
     assert busy.exists() and not abandoned.exists()
     assert "2.." in quorate("backup", "--to", tmp_path, "--keep", 1, code=2)
-
-
-def read_on(connection, content=b""):
-    """All of the backup that was begun."""
-    while piece := connection.call("QUORATE", "BACKUP", "READ", len(content)):
-        content += piece
-    return content
 
 
 def test_a_snapshot_stays_while_it_is_fetched(server, tmp_path):

@@ -7,30 +7,12 @@ import shutil
 from datetime import datetime
 
 import pytest
-from backups import KEY_PAIRS, identity, metrics, run, ship, warnings
-from cluster import eventually
-from resp_client import ErrorReply
-from test_backup import now, read_on
+from support.backups import KEY_PAIRS, files, identity, metrics, now, read_on, run, saving, ship, warnings
+from support.cluster import eventually
+from support.resp_client import ErrorReply
 
 pytestmark = pytest.mark.slow_elections
 KEYS_PER_STEP = 16
-
-
-def files(place, part):
-    """By time, and within a second by last entry."""
-
-    def order(path):
-        return re.match(r"[\d-]+", path.name)[0], int(re.search(r"(\d+)-\d+\.[a-z.]+$", path.name)[1])
-
-    return sorted((path for path in place.glob("2*-*") if part in path.name), key=order)
-
-
-def saving(cluster, place, count=1):
-    place.mkdir()
-    nodes = cluster.start(count).nodes
-    nodes[0].call("CONFIG", "SET", "backup-to", place)
-    ship(*nodes)
-    return nodes
 
 
 def test_the_cluster_notices_a_broken_chain_and_repairs_it(make_cluster, tmp_path):

@@ -6,13 +6,13 @@ import subprocess
 import time
 
 import pytest
-from cluster import binary, eventually, free_ports
-from store import BUCKET, KEYS, Faulty, program, store
-from test_backup import state_of
+from support.backups import state_of
+from support.cluster import binary, eventually, free_ports
+from support.store import BUCKET, KEYS, Faulty, program, store
 
 pytestmark = [
     pytest.mark.slow_elections,
-    pytest.mark.skipif(program() is None, reason="no SeaweedFS (weed): tests/install-tools gets it with micromamba"),
+    pytest.mark.skipif(program() is None, reason="no SeaweedFS (weed): tools/install-tools gets it with micromamba"),
 ]
 
 
@@ -161,7 +161,7 @@ def test_without_keys_or_room_it_says_so_and_serves_on(make_cluster, tmp_path):
         (tmp_path / "not-mounted", b"No such file"),
     ):
         node.call("CONFIG", "SET", "backup-to", place)
-        eventually(lambda: warns(why), f"it says {why}")  # noqa: B023
+        eventually(lambda: warns(why), f"it says {why}")
         assert node.call("INCR", "n") > 0
     folder = tmp_path / "mounted"
     folder.mkdir()

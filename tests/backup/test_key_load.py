@@ -5,10 +5,10 @@ import shutil
 import time
 
 import pytest
-from backups import run, warnings
-from cluster import eventually
-from injection import require_bug
-from test_health import http
+from support.backups import run, warnings
+from support.cluster import eventually
+from support.endpoints import http
+from support.injection import require_bug
 
 # The seconds for which a node runs alone. On a slow machine, a load merely stalls at an earlier step.
 TURN = 0.08

@@ -4,11 +4,11 @@ import contextlib
 import time
 
 import pytest
-from backups import run, ship, warnings
-from cluster import eventually
-from load import Load
-from resp_client import ErrorReply
-from test_groups import groups, wait_groups
+from support.backups import run, ship, warnings
+from support.cluster import eventually
+from support.load import Load
+from support.resp_client import ErrorReply
+from support.shards import groups, wait_groups
 
 # The nodes keep no log for any other reason.
 SETTINGS = ["shards=6", "shard-placement=spread", "shard-groups=2", "log-keep-size=0", "write-timeout=30000"]

@@ -8,10 +8,10 @@ import threading
 import time
 
 import pytest
-from backups import run, ship, warnings
-from cluster import SLOW_ELECTIONS, Cluster, eventually
-from mock_s3 import Bucket, MockServer, error
-from resp_client import ErrorReply
+from support.backups import run, ship, warnings
+from support.cluster import SLOW_ELECTIONS, Cluster, eventually
+from support.mock_s3 import Bucket, MockServer, error
+from support.resp_client import ErrorReply
 
 pytestmark = pytest.mark.slow_elections
 PLACE = "s3://bucket/q"

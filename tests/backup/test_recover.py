@@ -5,9 +5,9 @@ import shutil
 import subprocess
 
 import pytest
-import test_missing_files
-from cluster import LOGS, PATIENCE, Node, binary
-from test_shards import grow
+from support import compacted_log
+from support.cluster import LOGS, PATIENCE, Node, binary
+from support.shards import grow
 
 ENTRIES = 120
 
@@ -152,8 +152,8 @@ def test_one_folder_of_three_becomes_a_cluster_that_others_join(stopped):
 
 
 def test_a_directory_on_which_no_node_could_start_is_not_recovered(make_cluster):
-    node = make_cluster(test_missing_files.SETTINGS).start(1).nodes[0]
-    test_missing_files.fill(node)
+    node = make_cluster(compacted_log.SETTINGS).start(1).nodes[0]
+    compacted_log.fill(node)
     node.terminate()
     assert "this directory is the only copy" in recover(node)[0]
     for path in node.folder.glob("snapshots/*.snap"):

@@ -7,9 +7,8 @@ import time
 from datetime import UTC, datetime
 
 import pytest
-from backups import metrics, run, ship, warnings
-from cluster import eventually
-from test_backup_chain import saving
+from support.backups import metrics, run, saving, ship, warnings
+from support.cluster import eventually
 
 pytestmark = pytest.mark.slow_elections
 

@@ -4,21 +4,13 @@ import re
 import shutil
 
 import pytest
-from backups import KEY_PAIRS, identity, run, ship
-from cluster import eventually
-from mock_s3 import Bucket
-from test_backup import backup, following
-from test_backup_chain import files, saving
-from test_groups import wait_groups
+from support.backups import KEY_PAIRS, backup, files, following, identity, run, saving, ship
+from support.cluster import eventually
+from support.mock_s3 import Bucket
+from support.shards import wait_groups
+from support.volumes import revert, start, write
 
 pytestmark = pytest.mark.slow_elections
-
-
-def start(*nodes):
-    for node in nodes:
-        node.launch()
-    for node in nodes:
-        eventually(lambda node=node: node.call("DBSIZE") >= 0, "the node serves", timeout=90)
 
 
 def copy_volumes(*nodes):
@@ -27,20 +19,6 @@ def copy_volumes(*nodes):
     for node in nodes:
         shutil.copytree(node.folder, f"{node.folder}.copy")
     start(*nodes)
-
-
-def revert(*nodes):
-    """Leaves the nodes stopped."""
-    for node in nodes:
-        node.kill()
-    for node in nodes:
-        shutil.rmtree(node.folder)
-        shutil.copytree(f"{node.folder}.copy", node.folder)
-
-
-def write(node, prefix, count):
-    for n in range(count):
-        eventually(lambda n=n: node.call("SET", f"{prefix}:{n}", 1), "the write is acknowledged")
 
 
 def chain(node):

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import REPOSITORY, Cluster, eventually
+from support.cluster import REPOSITORY, Cluster, eventually
 
 HERE = Path(__file__).parent
 # An application that takes longer hangs.

@@ -20,8 +20,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from cluster import REPOSITORY, SLOW_ELECTIONS, eventually
-from test_cluster_mode import call_whole, wait_for_primaries
+from support.cluster import REPOSITORY, SLOW_ELECTIONS, eventually
+from support.shards import call_whole, wait_for_primaries
 
 HERE = Path(__file__).parent
 # A step that takes longer hangs.
@@ -60,13 +60,13 @@ class Program:
 def programs(kind, request):
     python = [sys.executable, HERE / "python/cluster_mode.py"]
     if kind == "python":
-        assert (REPOSITORY / ".tools/redis-py-4.6/redis").is_dir(), "run tests/install-tools"
+        assert (REPOSITORY / ".tools/redis-py-4.6/redis").is_dir(), "run tools/install-tools"
         return {"redis-py": [*python, "redis-py"], "redis-py 4.6": [*python, "redis-py"], "glide": [*python, "glide"]}
     if kind == "node":
         return {name: ["node", request.getfixturevalue("node_packages") / "cluster_mode.js", name] for name in ("ioredis", "node-redis")}
     if kind == "php":
         if not shutil.which("phpredis"):
-            pytest.skip("tests/install-tools fetches phpredis where apt-get is installed")
+            pytest.skip("tools/install-tools fetches phpredis where apt-get is installed")
         return {"phpredis": ["phpredis", HERE / "php/cluster_mode.php"]}
     if kind == "go":
         return {"go-redis": [request.getfixturevalue("go_program"), "cluster"]}

@@ -13,8 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import REPOSITORY
-from test_proxy import start_proxy  # noqa: F401
+from support.cluster import REPOSITORY
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
 
@@ -152,7 +151,7 @@ def command_for(request, tmp_path):
 
         assert language == "php"
         if not shutil.which("phpredis"):
-            pytest.skip("tests/install-tools fetches phpredis where apt-get is installed")
+            pytest.skip("tools/install-tools fetches phpredis where apt-get is installed")
         (tmp_path / "program.php").write_text(source)
         return ["phpredis", tmp_path / "program.php"]
 
@@ -195,7 +194,7 @@ def as_plain_client(node, *command):
         ("valkey-glide", "standalone", "follower"),
     ],
 )
-def test_a_block_survives_a_failover(library, mode, single_address, make_cluster, start_proxy, command_for):  # noqa: F811
+def test_a_block_survives_a_failover(library, mode, single_address, make_cluster, start_proxy, command_for):
     cluster = make_cluster([f"announce-mode={mode}"]).start(3)
     follower, _ = cluster.others(cluster.leader())
     proxy = start_proxy(follower.port).wait_fit(cluster.nodes) if single_address == "proxy" else None

@@ -15,9 +15,9 @@ import time
 from contextlib import ExitStack, closing
 
 import pytest
-from bus_relay import BusRelay
-from cluster import eventually
-from test_cluster_mode import call_whole, wait_for_primaries
+from support.bus_relay import BusRelay
+from support.cluster import eventually
+from support.shards import call_whole, wait_for_primaries
 from test_cluster_mode_clients import Program
 from test_unavailable_leader import MODES
 

@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
-from bus_relay import BusRelay
-from test_cluster_mode import wait_for_primaries
+from support.bus_relay import BusRelay
+from support.shards import wait_for_primaries
 from test_cluster_mode_clients import HERE, Program, programs
 
 TIMING = ["heartbeat-interval=100", "election-timeout-min=500", "election-timeout-max=700", "write-timeout=3000"]

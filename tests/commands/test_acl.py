@@ -3,8 +3,8 @@
 import time
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply
+from support.cluster import eventually
+from support.resp_client import ErrorReply
 
 pytestmark = pytest.mark.slow_elections
 

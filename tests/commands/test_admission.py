@@ -1,9 +1,9 @@
 """What only a gateway node decides: renamed and protected commands, secrets, and the reports of jobs."""
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply
-from test_configuration import launch
+from support.cluster import eventually
+from support.logins import launch
+from support.resp_client import ErrorReply
 
 pytestmark = pytest.mark.slow_elections
 

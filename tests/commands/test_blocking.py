@@ -1,12 +1,12 @@
-"""Commands that wait for a key (R17): served once, at whatever node the client is, across failovers (issue 4)."""
+"""Commands that wait for a key (R17): served once, at whatever node the client is, across failovers."""
 
 import socket
 import threading
 import time
 
 import pytest
-from cluster import Cluster, eventually
-from resp_client import ErrorReply
+from support.cluster import Cluster, eventually
+from support.resp_client import ErrorReply
 
 UNBLOCKED = "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)"
 

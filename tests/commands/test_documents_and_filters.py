@@ -2,13 +2,11 @@
 
 import pytest
 import redis
-from backups import ship
-from cluster import eventually
-from test_active_regions import group, merge, region  # noqa: F401
-from test_backup import now
-from test_backup_chain import saving
-from transfer import addr, quorate
-from two_regions import confirmed, order, start_regions
+from support.active_regions import group, merge
+from support.backups import now, saving, ship
+from support.cluster import eventually
+from support.transfer import addr, quorate
+from support.two_regions import confirmed, order, start_regions
 
 KEYS = DOCUMENT, BLOOM, CUCKOO = "document", "bloom", "home:cuckoo"
 # Large enough for several pages and snapshot chunks.
@@ -109,7 +107,7 @@ def test_a_standby_region_takes_over(make_cluster):
 
 
 @pytest.mark.slow_elections
-def test_concurrent_changes_of_two_regions_are_merged(region):  # noqa: F811
+def test_concurrent_changes_of_two_regions_are_merged(region):
     nodes = east, west = region("east"), region("west")
     create(east)
     group(east, west)

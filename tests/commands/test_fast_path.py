@@ -1,8 +1,8 @@
 """Transactions and read-only scripts have the same replies and statistics on the fast path as with ordinary dispatch."""
 
 import pytest
-from cluster import NO_FAILOVER, Cluster, eventually
-from resp_client import encode
+from support.cluster import NO_FAILOVER, Cluster, eventually
+from support.resp_client import encode
 from test_log_entries import CALL, LIBRARY, NO_WRITES, multi, with_bug
 
 SETTINGS = [*NO_FAILOVER, "shards=1"]

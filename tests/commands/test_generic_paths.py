@@ -1,9 +1,9 @@
 """Queues, locks and streams with settings under MIGRATE, key restore, export and compare: carried whole, or refused with the reason."""
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply
-from transfer import Beside, addr, quorate, send
+from support.cluster import eventually
+from support.resp_client import ErrorReply
+from support.transfer import Beside, addr, quorate, send
 
 pytestmark = pytest.mark.slow_elections
 

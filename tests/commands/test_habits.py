@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from cluster import eventually
+from support.cluster import eventually
 
 COUNT = 300
 

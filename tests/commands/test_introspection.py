@@ -4,8 +4,8 @@ import re
 import time
 
 import pytest
-from cluster import SHARDS, eventually
-from resp_client import ErrorReply, as_map
+from support.cluster import SHARDS, eventually
+from support.resp_client import ErrorReply, as_map
 
 DEBUG = ["enable-debug-command=yes"]
 # On a busy machine leadership moves by itself: not in tests that look at where it goes.

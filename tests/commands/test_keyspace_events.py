@@ -1,8 +1,8 @@
 """Keyspace notifications: every node tells its own subscribers the same, in the same order, whoever has written where."""
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply
+from support.cluster import eventually
+from support.resp_client import ErrorReply
 
 pytestmark = pytest.mark.slow_elections
 

@@ -4,8 +4,8 @@ import time
 from contextlib import ExitStack
 
 import pytest
-from cluster import NO_FAILOVER, Cluster, eventually
-from resp_client import ErrorReply, as_map, encode
+from support.cluster import NO_FAILOVER, Cluster, eventually
+from support.resp_client import ErrorReply, as_map, encode
 
 SETTINGS = [*NO_FAILOVER, "shards=1"]
 CALL = "return redis.call(unpack(ARGV))"

@@ -4,8 +4,8 @@ import itertools
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from cluster import NO_FAILOVER, Cluster, eventually
-from resp_client import encode
+from support.cluster import NO_FAILOVER, Cluster, eventually
+from support.resp_client import encode
 
 LOGS = 3
 MGET = "return redis.call('mget', unpack(KEYS))"

@@ -2,9 +2,10 @@
 
 import shutil
 
-from cluster import eventually
 from compat.resp import Raw
-from test_backup import backup, quorate
+from support.backups import backup
+from support.cluster import eventually
+from support.command_line import quorate
 
 FAR = 4_000_000_000_000
 

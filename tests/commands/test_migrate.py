@@ -8,12 +8,12 @@ import time
 
 import pytest
 
-from cluster import eventually, free_ports
-from resp_client import Connection, ErrorReply
+from support.cluster import eventually, free_ports
+from support.resp_client import Connection, ErrorReply
 
 pytestmark = [
     pytest.mark.slow_elections,
-    pytest.mark.skipif(not shutil.which("redis-server"), reason="no redis-server: run tests/install-tools"),
+    pytest.mark.skipif(not shutil.which("redis-server"), reason="no redis-server: run tools/install-tools"),
 ]
 TIMEOUT_MS = 5_000
 

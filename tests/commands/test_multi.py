@@ -1,12 +1,12 @@
-"""MULTI on real nodes: beside commands that wait, under load, and while leaders are killed (R14, R16, issue 4)."""
+"""MULTI on real nodes: beside commands that wait, under load, and while leaders are killed (R14, R16)."""
 
 import threading
 import time
 
 import pytest
 
-from cluster import eventually
-from resp_client import ErrorReply
+from support.cluster import eventually
+from support.resp_client import ErrorReply
 
 MB = 1 << 20
 NOT_APPLIED = ("NOQUORUM", "OVERLOADED", "LOADING")

@@ -5,9 +5,9 @@ import threading
 import time
 from collections import defaultdict
 
-from cluster import eventually
-from load import NOT_APPLIED
-from resp_client import Connection, ErrorReply
+from support.cluster import eventually
+from support.load import NOT_APPLIED
+from support.resp_client import Connection, ErrorReply
 
 CLIENTS = 9
 PIPELINE_MAX = 200

@@ -6,8 +6,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from cluster import eventually
-from resp_client import encode
+from support.cluster import eventually
+from support.resp_client import encode
 
 pytestmark = pytest.mark.slow_elections
 

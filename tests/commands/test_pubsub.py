@@ -1,4 +1,4 @@
-"""Publish/subscribe and keyspace notifications across nodes (R18, issue 5)."""
+"""Publish/subscribe and keyspace notifications across nodes (R18)."""
 
 import socket
 import struct
@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply, encode
+from support.cluster import eventually
+from support.resp_client import ErrorReply, encode
 
 pytestmark = pytest.mark.slow_elections
 

@@ -6,8 +6,8 @@ import shlex
 import subprocess
 
 import pytest
-from cluster import REPOSITORY, eventually, free_ports
-from resp_client import Connection, ErrorReply
+from support.cluster import REPOSITORY, eventually, free_ports
+from support.resp_client import Connection, ErrorReply
 
 PAGE = (REPOSITORY / "docs/reference/quorate-commands.md").read_text(encoding="utf-8")
 REDIS = REPOSITORY / ".tools/redis/bin/redis-server"
@@ -24,7 +24,7 @@ def connection(make_cluster):
 @pytest.fixture
 def redis(tmp_path):
     if not REDIS.exists():
-        pytest.skip("no Redis 8.8: tests/install-tools gets it with micromamba")
+        pytest.skip("no Redis 8.8: tools/install-tools gets it with micromamba")
     port = next(free_ports())
     command = [REDIS, "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--dir", tmp_path]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:

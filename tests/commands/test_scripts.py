@@ -3,7 +3,7 @@ import resource
 
 import pytest
 
-from resp_client import ErrorReply
+from support.resp_client import ErrorReply
 
 pytestmark = pytest.mark.slow_elections
 

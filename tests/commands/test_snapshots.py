@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
-from cluster import eventually
-from resp_client import ErrorReply, as_map
+from support.cluster import eventually
+from support.resp_client import ErrorReply, as_map
 
 ACCOUNTS = 50
 

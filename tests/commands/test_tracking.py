@@ -1,4 +1,4 @@
-"""Client-side caching: CLIENT TRACKING across nodes (R18, issue 5)."""
+"""Client-side caching: CLIENT TRACKING across nodes (R18)."""
 
 import random
 import sys
@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster import LOGS, eventually
-from resp_client import ErrorReply
+from support.cluster import LOGS, eventually
+from support.resp_client import ErrorReply
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "compat"))
 import resp  # noqa: E402

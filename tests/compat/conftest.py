@@ -9,7 +9,7 @@ import pytest
 
 sys.path.insert(0, str(pathlib.Path(__file__).parent))
 
-from cluster import SLOW_ELECTIONS  # noqa: E402
+from support.cluster import SLOW_ELECTIONS  # noqa: E402
 from servers import LONG, Cluster, Redis  # noqa: E402
 
 

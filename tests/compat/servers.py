@@ -5,8 +5,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-import cluster as processes
 from resp import Raw
+from support import cluster as processes
 
 LONG = bool(os.environ.get("QUORATE_LONG"))
 

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 import redis as redis_py
-from cluster import SHARDS
+from support.cluster import SHARDS
 import redis.asyncio as redis_async
 from redis.cluster import RedisCluster
 

@@ -1,4 +1,4 @@
-"""What has come since Redis 7.2, beside a real Redis 8.8 and Valkey 9.1, which tests/install-tools fetches."""
+"""What has come since Redis 7.2, beside a real Redis 8.8 and Valkey 9.1, which tools/install-tools fetches."""
 
 import os
 import sys
@@ -30,7 +30,7 @@ def node():
 def servers(request, node):
     program = ROOT / ".tools" / request.param / "bin" / f"{request.param}-server"
     if not program.exists():
-        pytest.skip("tests/install-tools fetches newer servers where micromamba is installed")
+        pytest.skip("tools/install-tools fetches newer servers where micromamba is installed")
     s = Servers(node.port, program)
     s.is_redis = request.param == "redis"
     yield s

@@ -5,8 +5,8 @@ import shlex
 from contextlib import ExitStack
 
 import pytest
-from cluster import eventually
-from resp_client import Connection, ErrorReply, as_map
+from support.cluster import eventually
+from support.resp_client import Connection, ErrorReply, as_map
 from test_newer_random import grammar, node, start  # noqa: F401
 
 HOTKEYS = """

@@ -17,7 +17,7 @@ MEASUREMENTS = b"HOTKEYS"
 def start(name, port):
     program = ROOT / ".tools" / name / "bin" / "redis-server"
     if not program.exists():
-        pytest.skip("tests/install-tools fetches newer servers where micromamba is installed")
+        pytest.skip("tools/install-tools fetches newer servers where micromamba is installed")
     return Servers(port, program)
 
 

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from cluster import PATIENCE
+from support.cluster import PATIENCE
 from resp import Raw, encode
 from servers import wait_for
 

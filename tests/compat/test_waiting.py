@@ -11,7 +11,7 @@ import random
 
 import pytest
 
-from cluster import LOGS
+from support.cluster import LOGS
 from resp import Incomplete, Raw, encode, parse
 from servers import LONG, wait_for
 

@@ -3,7 +3,7 @@
 import subprocess
 
 import pytest
-from cluster import SLOW_ELECTIONS, Cluster, binary, eventually
+from support.cluster import SLOW_ELECTIONS, Cluster, binary, eventually
 
 PASSWORD = "hun/ter@2"
 

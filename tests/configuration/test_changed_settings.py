@@ -4,8 +4,8 @@ import os
 import subprocess
 
 import pytest
-from cluster import binary, eventually
-from resp_client import ErrorReply, as_map
+from support.cluster import binary, eventually
+from support.resp_client import ErrorReply, as_map
 
 
 class Server:

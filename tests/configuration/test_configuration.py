@@ -4,8 +4,9 @@ import json
 import socket
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply
+from support.cluster import eventually
+from support.logins import launch, login, wait_for
+from support.resp_client import ErrorReply
 
 OF_REDIS = """\
 # As it came with the package, and then for some years.
@@ -33,29 +34,6 @@ include {folder}/more-*.conf
 unixsocket {folder}/socket
 unixsocketperm 700
 """
-
-
-def launch(cluster, *args, password=None):
-    """A node by itself, which need not let everybody in."""
-    node = cluster.add(*args, join=False)
-    return wait_for(node, password)
-
-
-def wait_for(node, password):
-    def serves():
-        assert node.alive, node.log()[-2000:]
-        with login(node, password) as connection:
-            return connection.call("EXISTS", "x") == 0
-
-    eventually(serves, f"{node} serves clients")
-    return node
-
-
-def login(node, password=None, *, user="default"):
-    connection = node.connect()
-    if password:
-        connection.call("AUTH", user, password)
-    return connection
 
 
 def parameter(connection, name):

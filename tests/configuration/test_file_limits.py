@@ -4,7 +4,7 @@ import re
 import subprocess
 
 import pytest
-from cluster import binary, eventually, free_ports
+from support.cluster import binary, eventually, free_ports
 
 # With the default user, this is one too many.
 USERS = "".join(f"user u{n} on\n" for n in range(10_000))

@@ -12,10 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import pytest
-from cluster import REPOSITORY, Node, binary, eventually, free_ports
-from resp_client import ErrorReply
-from test_proxy import start_proxy  # noqa: F401
-from test_tls import make
+from support.cluster import REPOSITORY, Node, binary, eventually, free_ports
+from support.resp_client import ErrorReply
+from support.tls import make
 
 UNITS = {"kb": 1 << 10, "mb": 1 << 20, "gb": 1 << 30}
 LARGEST = 2**63 - 1
@@ -57,7 +56,8 @@ def values_of(description):
 
 
 def read_table():
-    text = (REPOSITORY / "docs" / "reference" / "parameters.md").read_text().partition("| parameter | default |")[2]
+    pages = [REPOSITORY / "docs" / "reference" / name for name in ("parameters.md", "redis-configuration.md")]
+    text = "".join(page.read_text().partition("| parameter | default |")[2] for page in pages)
     for row in re.findall(r"^\| `.*", text, re.MULTILINE):
         name, default, description, _, changes = (cell.strip() for cell in re.split(r"(?<!\\)\|", row)[1:6])
         valid, invalid = values_of(description)
@@ -241,7 +241,7 @@ def test_a_refusal_by_config_set_names_the_parameter_and_changes_nothing(tmp_pat
         assert connection.call("CONFIG", "GET", "*") == before
 
 
-def test_a_proxy_starts_with_every_value(make_cluster, start_proxy):  # noqa: F811
+def test_a_proxy_starts_with_every_value(make_cluster, start_proxy):
     node = make_cluster().start(1).nodes[0]
     of_storage = ("log-keep-size", "log-direct-io")
     of_proxy = [p for p in TABLE if p.name.startswith(("log", "tcp-", "maxclients", "queue-memory-limit")) and p.name not in of_storage]

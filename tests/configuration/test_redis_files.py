@@ -10,10 +10,10 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from cluster import BUS_OFFSET, HTTP_OFFSET, REPOSITORY, SLOW_ELECTIONS, binary, eventually, free_ports
-from resp_client import Connection, ErrorReply
-from test_tls import make
-from transfer import Beside, Process
+from support.cluster import BUS_OFFSET, HTTP_OFFSET, REPOSITORY, SLOW_ELECTIONS, binary, eventually, free_ports
+from support.resp_client import Connection, ErrorReply
+from support.tls import make
+from support.transfer import Beside, Process
 
 TOOLS = REPOSITORY / ".tools"
 STOCK_FILES = {
@@ -172,7 +172,7 @@ def test_a_rewritten_file_starts_a_node(beside, kind):
 def test_a_stock_file_starts_a_node(beside, kind):
     file = next((file for file in STOCK_FILES[kind] if os.access(file, os.R_OK)), None)
     if file is None:
-        pytest.skip(f"the file of {kind} is not installed: see tests/install-tools")
+        pytest.skip(f"the file of {kind} is not installed: see tools/install-tools")
     # What containers add: a password, no persistence, commands that are off.
     text = file.read_text() + 'logfile ""\nport PORT\nrequirepass secret\nsave ""\nrename-command FLUSHDB ""\nrename-command SYNC ""\n'
     node = beside.start(Node, text, "--data-dir", "data")

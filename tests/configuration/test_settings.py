@@ -5,8 +5,8 @@ import time
 import urllib.request
 
 import pytest
-from cluster import HTTP_OFFSET, eventually
-from resp_client import ErrorReply
+from support.cluster import HTTP_OFFSET, eventually
+from support.resp_client import ErrorReply
 
 KEEPALIVE_TIMER = "02"
 

@@ -27,7 +27,7 @@ def type_of(values: str) -> str:
 
 def generate() -> str:
     """The contents of the file."""
-    reference = (REPOSITORY / "docs" / "reference" / "parameters.md").read_text()
+    reference = "".join((REPOSITORY / "docs" / "reference" / name).read_text() for name in ("parameters.md", "redis-configuration.md"))
     rows = re.findall(r"^\| `([\w-]+)` \| .*? \| (.*?) \| (?:node|cluster) \|", reference, re.MULTILINE)
     types = {name: type_of(values) for name, values in rows} | DIRECTIVES
     source = (REPOSITORY / "crates" / "cluster" / "src" / "config" / "parameters.rs").read_text()

@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import binary, eventually, free_ports
 from pods import CHART, HELM, PODS_MAX, Pod, Release
+from support.cluster import binary, eventually, free_ports
 
 Object = dict[str, Any]
 PROGRAMS = ["etcd", "kubectl", "kube-apiserver", "kube-controller-manager", "kube-scheduler"]
-needs_control_plane = pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason="no Kubernetes: run tests/install-tools kubernetes")
+needs_control_plane = pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason="no Kubernetes: run tools/install-tools kubernetes")
 PATIENCE = 240
 CORE = "/api/v1/namespaces/prod"
 STATEFULSET = "/apis/apps/v1/namespaces/prod/statefulsets/shop"

@@ -22,12 +22,12 @@ import urllib.request
 
 import pytest
 import yaml
-from cluster import HTTP_OFFSET, REPOSITORY, SHARDS, binary, eventually, free_ports
-from resp_client import Connection, as_map
+from support.cluster import HTTP_OFFSET, REPOSITORY, SHARDS, binary, eventually, free_ports
+from support.resp_client import Connection, as_map
 
 CHART = REPOSITORY / "deploy" / "helm" / "quorate"
 HELM = shutil.which("helm")
-needs_helm = pytest.mark.skipif(not HELM or not shutil.which("curl"), reason="no helm or no curl: tests/install-tools gets helm with micromamba")
+needs_helm = pytest.mark.skipif(not HELM or not shutil.which("curl"), reason="no helm or no curl: tools/install-tools gets helm with micromamba")
 ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 TOKEN = "token-of-the-pods"
 PODS_MAX = 5

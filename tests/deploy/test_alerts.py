@@ -9,10 +9,10 @@ import urllib.request
 
 import pytest
 import yaml
-from cluster import HTTP_OFFSET, REPOSITORY, eventually
 from pods import needs_helm, render
+from support.cluster import HTTP_OFFSET, REPOSITORY, eventually
 
-pytestmark = [needs_helm, pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool: run tests/install-tools")]
+pytestmark = [needs_helm, pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool: run tools/install-tools")]
 RULES = REPOSITORY / "deploy" / "prometheus" / "alerts.yml"
 DASHBOARD = REPOSITORY / "deploy" / "grafana" / "quorate.json"
 MINUTES = 40

@@ -6,9 +6,9 @@ import os
 import signal
 import subprocess
 
-import network
 import pytest
-from cluster import REPOSITORY, Node, eventually
+from support import network
+from support.cluster import REPOSITORY, Node, eventually
 
 
 @pytest.fixture

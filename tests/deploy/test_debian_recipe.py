@@ -11,8 +11,8 @@ import subprocess
 import sys
 
 import pytest
-from cluster import REPOSITORY, binary
-from network import Network, why_not
+from support.cluster import REPOSITORY, binary
+from support.network import Network, why_not
 
 DEPLOY = REPOSITORY / "deploy"
 PATHS = ("/etc/quorate", "/var/lib/quorate")

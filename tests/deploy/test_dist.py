@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from cluster import PATIENCE, REPOSITORY, Cluster, binary, eventually, free_ports
+from support.cluster import PATIENCE, REPOSITORY, Cluster, binary, eventually, free_ports
 
 VERSION = tomllib.loads((REPOSITORY / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 ARCHIVE = f"quorate-{VERSION}-linux-{platform.machine()}"
@@ -329,7 +329,7 @@ def test_the_debian_package_upgrades_0_1_0_without_a_question_or_a_restart(dist,
     assert set(re.findall(r"^systemctl (.*)", root.calls.read_text(), re.MULTILINE)) <= {"daemon-reload"}
 
 
-@pytest.mark.skipif(shutil.which("helm") is None, reason="no helm: tests/install-tools gets it with micromamba")
+@pytest.mark.skipif(shutil.which("helm") is None, reason="no helm: tools/install-tools gets it with micromamba")
 def test_the_chart_renders_the_image_of_this_version(dist, home):
     shutil.copy(dist / CHART, home)
     options = {"cwd": home, "env": {"HOME": str(home)}}

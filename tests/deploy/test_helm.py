@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 import yaml
-from cluster import REPOSITORY, binary, eventually
-from network import Network, socket_in, why_not
-from resp_client import Connection
+from support.cluster import REPOSITORY, binary, eventually
+from support.network import Network, socket_in, why_not
+from support.resp_client import Connection
 
 CHART = REPOSITORY / "deploy" / "helm" / "quorate"
 HELM = shutil.which("helm") or str(REPOSITORY / ".tools" / "bin" / "helm")
-pytestmark = pytest.mark.skipif(not os.access(HELM, os.X_OK), reason="no helm: tests/install-tools gets it with micromamba")
+pytestmark = pytest.mark.skipif(not os.access(HELM, os.X_OK), reason="no helm: tools/install-tools gets it with micromamba")
 
 
 def render(*options, name="shop"):

@@ -8,10 +8,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from cluster import binary, eventually
-from network import Network, ip, socket_in, why_not
 from pods import TIMING, needs_helm, render
-from resp_client import Connection
+from support.cluster import binary, eventually
+from support.network import Network, ip, socket_in, why_not
+from support.resp_client import Connection
 
 pytestmark = needs_helm
 HAS_IPV6 = Path("/proc/net/if_inet6").exists()

@@ -7,9 +7,9 @@ import subprocess
 
 import pytest
 import yaml
-from cluster import HTTP_OFFSET, REPOSITORY, eventually
 from pods import CHART, HELM, Release, certificate, needs_helm, render
-from resp_client import ErrorReply, as_map
+from support.cluster import HTTP_OFFSET, REPOSITORY, eventually
+from support.resp_client import ErrorReply, as_map
 
 pytestmark = needs_helm
 WEST = "existingSecret=auth,activeActive.name=west,activeActive.existingSecret=regions"

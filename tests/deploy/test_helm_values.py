@@ -10,8 +10,8 @@ import tomllib
 import chart_parameters
 import pytest
 import yaml
-from cluster import REPOSITORY
 from pods import CHART, needs_helm, render
+from support.cluster import REPOSITORY
 
 pytestmark = needs_helm
 WEST = "existingSecret: auth, activeActive: {name: west, existingSecret: regions, %s}"

@@ -1,4 +1,4 @@
-"""tests/install-tools says what it will install, needs no root, and writes only into the checkout."""
+"""tools/install-tools says what it will install, needs no root, and writes only into the checkout."""
 
 import os
 import shutil
@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from cluster import REPOSITORY
+from support.cluster import REPOSITORY
 
 NEEDED = "bash sh dirname id mkdir cat chmod rm cc dpkg-deb tar".split()
 PRESENT = "cargo python3 node npm redis-server redis-cli redis-benchmark haproxy curl ip tc keepalived chromium".split()
@@ -40,14 +40,14 @@ def machine(tmp_path):
     write_program(tmp_path / "a checkout" / ".venv" / "bin" / "pytest", "")
     write_program(tmp_path / "a checkout" / ".tools" / "bin" / "phpredis", "")
     (tmp_path / "a checkout" / ".tools" / "redis-py-4.6" / "redis").mkdir(parents=True)
-    write_program(tmp_path / "a checkout" / "tests" / "install-tools", (REPOSITORY / "tests" / "install-tools").read_text())
-    write_program(tmp_path / "a checkout" / "tests" / "prerequisites", "#!/bin/sh\n")
+    write_program(tmp_path / "a checkout" / "tools" / "install-tools", (REPOSITORY / "tools" / "install-tools").read_text())
+    write_program(tmp_path / "a checkout" / "tools" / "prerequisites", "#!/bin/sh\n")
     return tmp_path
 
 
 def install(machine, *args):
     environment = {"PATH": str(machine / "bin"), "HOME": str(machine)}
-    done = subprocess.run([machine / "a checkout" / "tests" / "install-tools", *args], env=environment, capture_output=True, text=True)
+    done = subprocess.run([machine / "a checkout" / "tools" / "install-tools", *args], env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     return done.stdout
 
@@ -72,7 +72,7 @@ def test_a_package_is_unpacked_into_the_checkout_and_not_installed(machine):
 
 def test_required_tools_need_micromamba(machine):
     environment = {"PATH": str(machine / "bin"), "REQUIRE_TOOLS": "1"}
-    done = subprocess.run([machine / "a checkout" / "tests" / "install-tools", "--dry-run"], env=environment, capture_output=True, text=True)
+    done = subprocess.run([machine / "a checkout" / "tools" / "install-tools", "--dry-run"], env=environment, capture_output=True, text=True)
     assert done.returncode == 1 and "micromamba is not installed" in done.stderr
 
 
@@ -92,10 +92,10 @@ def test_the_control_plane_is_installed_only_on_request(machine):
 SKIPPING_TESTS = """
 import pytest
 
-@pytest.mark.skipif(True, reason="run tests/install-tools")
+@pytest.mark.skipif(True, reason="run tools/install-tools")
 def test_marked(): pass
 
-def test_called(): pytest.skip("run tests/install-tools")
+def test_called(): pytest.skip("run tools/install-tools")
 
 def test_other_reason(): pytest.skip("needs root")
 """

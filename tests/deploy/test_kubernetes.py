@@ -10,10 +10,10 @@ import ssl
 import subprocess
 
 import pytest
-from cluster import REPOSITORY, SHARDS, eventually
 from kubernetes_api import Api
 from pods import CHART, HELM, TIMING, Release, certificate, needs_helm, render
-from resp_client import ErrorReply, as_map
+from support.cluster import REPOSITORY, SHARDS, eventually
+from support.resp_client import ErrorReply, as_map
 
 pytestmark = needs_helm
 PAGE = (REPOSITORY / "docs" / "operations" / "kubernetes.md").read_text()
@@ -241,7 +241,7 @@ def test_an_upgrade_of_the_released_chart_changes_nothing_immutable(released_cha
 @pytest.fixture
 def api(tmp_path):
     if not subprocess.run([HELM, "version", "--short"], capture_output=True, text=True).stdout.startswith("v4"):
-        pytest.skip("the mock API server needs Helm 4: tests/install-tools gets it with micromamba")
+        pytest.skip("the mock API server needs Helm 4: tools/install-tools gets it with micromamba")
     with contextlib.closing(Api(HELM, tmp_path)) as api:
         yield api
 

@@ -7,7 +7,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from cluster import binary, eventually
+from support.cluster import binary, eventually
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
 
@@ -25,7 +25,7 @@ def test_the_service_is_understood(tmp_path):
     assert said.returncode == 0 and not ours, said.stderr
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool: run tests/install-tools")
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool: run tools/install-tools")
 def test_alerts_come_when_they_should():
     assert "SUCCESS" in run("promtool", "check", "rules", DEPLOY / "prometheus" / "alerts.yml")
     run("promtool", "test", "rules", DEPLOY / "prometheus" / "alerts-test.yml")

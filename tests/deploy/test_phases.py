@@ -1,4 +1,4 @@
-"""tests/phases goes on after a failure, and reports the CPU time of phases and tests."""
+"""tools/phases goes on after a failure, and reports the CPU time of phases and tests."""
 
 import json
 import os
@@ -6,9 +6,9 @@ import re
 import subprocess
 import sys
 
-from cluster import REPOSITORY
+from support.cluster import REPOSITORY
 
-TESTS = REPOSITORY / "tests"
+TOOLS = REPOSITORY / "tools"
 # It uses the same CPU time on every machine. Then it waits for the end of its input.
 BURN = "import sys, time\nwhile time.process_time() < 0.4: pass\nprint(flush=True)\nsys.stdin.read()\n"
 PROCESS_TESTS = """
@@ -30,8 +30,8 @@ def test_wrong():
 def phases(directory, makefile, *args):
     (directory / "Makefile").write_text(makefile)
     (directory / "burn.py").write_text(BURN)
-    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(TESTS), "PYTHON": sys.executable, "CARGO_PKG_NAME": "crate"}
-    return subprocess.run([sys.executable, TESTS / "phases", *args], cwd=directory, env=environment, input="", capture_output=True, text=True, check=False)
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(REPOSITORY / "tests"), "PYTHON": sys.executable, "CARGO_PKG_NAME": "crate"}
+    return subprocess.run([sys.executable, TOOLS / "phases", *args], cwd=directory, env=environment, input="", capture_output=True, text=True, check=False)
 
 
 def test_every_phase_runs_and_the_summary_names_the_failed_ones(tmp_path):
@@ -54,7 +54,7 @@ def test_the_time_of_a_test_includes_its_processes(tmp_path):
     (tmp_path / "test_nodes.py").write_text(PROCESS_TESTS)
     (tmp_path / "rust-test").write_text('#!/bin/sh\n"$PYTHON" burn.py\nexit 101\n')
     (tmp_path / "rust-test").chmod(0o755)
-    makefile = f"e2e:\n\t$(PYTHON) -m pytest -q -n 1 -p cpu_time\nunit:\n\t'{TESTS}/timed-test' ./rust-test --exact module::name\n"
+    makefile = f"e2e:\n\t$(PYTHON) -m pytest -q -n 1 -p support.cpu_time\nunit:\n\t'{TOOLS}/timed-test' ./rust-test --exact module::name\n"
     done = phases(tmp_path, makefile, "--budget", "record.json", "e2e", "unit")
     seconds = json.loads((tmp_path / "target/budget/record.json").read_text())["tests"]["seconds"]
     for name in ("test_nodes.py::test_ended_node", "test_nodes.py::test_running_node", "crate module::name"):
@@ -64,13 +64,13 @@ def test_the_time_of_a_test_includes_its_processes(tmp_path):
 
 
 def test_the_summary_names_the_failed_tests_of_a_nested_run(tmp_path):
-    makefile = f"outer:\n\t$(PYTHON) '{TESTS}/phases' unit\nunit:\n\t'{TESTS}/timed-test' false --exact module::name\n"
+    makefile = f"outer:\n\t$(PYTHON) '{TOOLS}/phases' unit\nunit:\n\t'{TOOLS}/timed-test' false --exact module::name\n"
     assert phases(tmp_path, makefile, "outer").stdout.splitlines()[-3:-1] == ["failed test: crate module::name", "failed phase: make outer"]
 
 
 def test_sigterm_ends_the_processes_of_a_phase(tmp_path):
     (tmp_path / "Makefile").write_text("e2e:\n\t@sleep 600 & echo started; wait\n")
-    command = [sys.executable, TESTS / "phases", "e2e"]
+    command = [sys.executable, TOOLS / "phases", "e2e"]
     with subprocess.Popen(command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, stdout=subprocess.PIPE, text=True) as run:
         assert run.stdout.readline() == "started\n"
         run.terminate()

@@ -4,8 +4,8 @@ import contextlib
 import signal
 
 import pytest
-from cluster import eventually
 from pods import Release, needs_helm, render
+from support.cluster import eventually
 
 pytestmark = needs_helm
 VALUES = "password=given,clusterSecret=sixteen-bytes-or-more"

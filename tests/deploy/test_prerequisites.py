@@ -4,7 +4,7 @@ import shutil
 import subprocess
 
 import pytest
-from cluster import REPOSITORY
+from support.cluster import REPOSITORY
 
 VERSIONS = {"rustc": "rustc 1.100.0-nightly (0 2027-01-01)", "python3": "Python 3.11.2", "node": "v26.0.0"}
 OTHERS = ["cargo", "cc", "c++", "npm", "openssl", "git", "apt-get", "redis-cli"]
@@ -21,12 +21,12 @@ def run(directory, command, changes):
 
 @pytest.mark.parametrize(("purpose", "changes"), [("test", {}), ("cluster", {"node": None, "python3": None, "git": None})])
 def test_a_machine_with_the_prerequisites_gets_no_message(tmp_path, purpose, changes):
-    done = run(tmp_path, ["tests/prerequisites", purpose], changes)
+    done = run(tmp_path, ["tools/prerequisites", purpose], changes)
     assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_a_cluster_starts_without_a_client(tmp_path):
-    done = run(tmp_path, ["tests/prerequisites", "cluster"], {"redis-cli": None})
+    done = run(tmp_path, ["tools/prerequisites", "cluster"], {"redis-cli": None})
     assert done.returncode == 0 and "redis-tools" in done.stderr
 
 

@@ -6,10 +6,10 @@ import json
 import subprocess
 
 import pytest
-from cluster import REPOSITORY
 from control_plane import CORE, HOSTS, MISSING_IMAGE, STATEFULSET, ControlPlane, LiveRelease, needs_control_plane
 from pods import CHART, HELM, needs_helm
-from resp_client import as_map
+from support.cluster import REPOSITORY
+from support.resp_client import as_map
 
 pytestmark = [needs_helm, needs_control_plane, pytest.mark.extended]
 CHANGE = "config.maxmemory=1gb"

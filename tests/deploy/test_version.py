@@ -10,7 +10,7 @@ import tomllib
 
 import pytest
 import yaml
-from cluster import REPOSITORY
+from support.cluster import REPOSITORY
 
 FILES = sorted({name for name, _ in runpy.run_path(REPOSITORY / "deploy" / "version")["COPIES"]})
 

@@ -22,8 +22,8 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 
-from cluster import Cluster, eventually  # noqa: E402
-from variety import contents, send, text  # noqa: E402
+from support.cluster import Cluster, eventually  # noqa: E402
+from support.variety import contents, send, text  # noqa: E402
 
 # Members know each other by these addresses: on this machine, and where no other test listens.
 HOSTS = [f"127.57.0.{n}" for n in (1, 2, 3)]

@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 
 from make import HERE  # isort: skip (it puts tests/ on the path)
 
-from cluster import HTTP_OFFSET, Cluster, binary
+from support.cluster import HTTP_OFFSET, Cluster, binary
 
 
 def flags(program):

@@ -20,12 +20,12 @@ from typing import Any
 
 from make import HERE, digests, pack  # isort: skip (it puts tests/ on the path)
 
-from cluster import eventually
 from make_patterns import host_of, released_cluster, restore
 from make_regions import SETTINGS, region, replicate
 from patterns import DAY_MS
-from resp_client import as_map
-from variety import text
+from support.cluster import eventually
+from support.resp_client import as_map
+from support.variety import text
 
 VECTORS = 4000
 # One set of keys is in a snapshot, and the other in the log behind it.

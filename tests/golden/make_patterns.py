@@ -29,12 +29,9 @@ from make import HERE, PORT, digests, pack  # isort: skip (it puts tests/ on the
 import edge_cases
 import patterns
 import workflows
-from cluster import PATIENCE, SLOW_ELECTIONS, Cluster, eventually
-from resp_client import as_map
-
-sys.path += [str(HERE.parent / subject) for subject in ("backup", "sharding")]
-
-from test_backup import last_entry  # noqa: E402
+from support.backups import last_entry
+from support.cluster import PATIENCE, SLOW_ELECTIONS, Cluster, eventually
+from support.resp_client import as_map
 
 SETTINGS = ["segment-size=1mb", "write-timeout=60000", "script-steps-max=2000000"]
 # Name: archive, number of nodes, settings.

@@ -16,8 +16,8 @@ import sys
 from make import HERE, PORT, pack  # isort: skip (it puts tests/ on the path)
 
 import patterns
-from cluster import eventually
 from make_patterns import host_of, released_cluster
+from support.cluster import eventually
 
 SETTINGS = ["shards=1", "shard-logs=shared"]
 SECRET = "region-secret=a secret of the regions"

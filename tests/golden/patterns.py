@@ -4,10 +4,10 @@
 captures of a set. Leases, sessions and the numbers of producers expire within a day, so `resume` demands them only of a recent set.
 """
 
-from cluster import eventually
 from make import DISTANT
-from resp_client import ErrorReply, as_map
-from variety import CONTENTS, text
+from support.cluster import eventually
+from support.resp_client import ErrorReply, as_map
+from support.variety import CONTENTS, text
 
 DAY_MS = 86_400_000
 PREFIX = "app:"

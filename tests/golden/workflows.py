@@ -3,7 +3,7 @@
 import time
 
 from patterns import DAY_MS, job
-from resp_client import as_map
+from support.resp_client import as_map
 
 # The history is rebuilt from the log, however old that is.
 HISTORY = "history-keep=2147483647"

@@ -4,8 +4,8 @@ import itertools
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from cluster import eventually
-from resp_client import ErrorReply, as_map
+from support.cluster import eventually
+from support.resp_client import ErrorReply, as_map
 
 SCRIPT = "return redis.pcall(unpack(ARGV))"
 LIBRARY = "#!lua name=matrix\nredis.register_function('run', function(_, args) return redis.pcall(unpack(args)) end)"

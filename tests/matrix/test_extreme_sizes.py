@@ -8,10 +8,10 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster import eventually
-from fatal_requests import limit_memory
 from lines import MIB, commands, generate
-from resp_client import encode
+from support.cluster import eventually
+from support.fatal_requests import limit_memory
+from support.resp_client import encode
 
 HOST_MIB = 1024
 # Only for the safety of the machine. It also counts the address space that the allocator has reserved.

@@ -12,9 +12,8 @@ from dataclasses import dataclass
 import pytest
 from lines import BEYOND, LIMITS, MIB, SEARCH_ALONE, SEARCH_QUERIES, SEARCH_SETUP, SEARCH_WRITES, TYPES, VALID, commands, generate
 from paths import DONE, LIBRARY, PATHS, SEARCHING_PATHS, Client
-from resp_client import ErrorReply
-from test_proxy import start_proxy  # noqa: F401
-from two_regions import start_regions
+from support.resp_client import ErrorReply
+from support.two_regions import start_regions
 
 pytestmark = pytest.mark.slow_elections
 
@@ -293,7 +292,7 @@ def check_search_commands(matrix):
 # Over four shards every transaction takes several round trips.
 @pytest.mark.extended_except("1-1-0.05")
 @pytest.mark.parametrize(("nodes", "shards", "share"), [(1, 1, 0.05), (3, 1, 1), (1, 4, 0.1), (3, 4, 0.1)])
-def test_every_path_behaves_as_the_direct_one(make_cluster, start_proxy, long, nodes, shards, share):  # noqa: F811
+def test_every_path_behaves_as_the_direct_one(make_cluster, start_proxy, long, nodes, shards, share):
     settings = [f"shards={shards}", "appendfsync=everysec", "enable-debug-command=yes", "write-timeout=60000"]
     cluster = make_cluster(settings).start(nodes)
     matrix = Matrix(cluster, start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes))

@@ -2,8 +2,8 @@
 
 import contextlib
 
-from cluster import eventually
-from resp_client import encode
+from support.cluster import eventually
+from support.resp_client import encode
 from test_relayed_replies import MB, peak
 
 

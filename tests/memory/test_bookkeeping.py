@@ -1,7 +1,7 @@
 """The replicated state beside the keys respects `maxmemory`, and leaves the keys their memory (R215)."""
 
 import pytest
-from cluster import eventually
+from support.cluster import eventually
 
 MB = 1 << 20
 KEYS = 1000

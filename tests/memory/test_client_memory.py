@@ -1,12 +1,12 @@
-"""What clients may hold: maxmemory-clients, CLIENT NO-EVICT, buffer limits, maxclients, timeout (issue 5)."""
+"""What clients may hold: maxmemory-clients, CLIENT NO-EVICT, buffer limits, maxclients, timeout."""
 
 import socket
 import time
 
 import pytest
 
-from cluster import eventually
-from resp_client import Connection, ErrorReply, encode
+from support.cluster import eventually
+from support.resp_client import Connection, ErrorReply, encode
 
 MB = 1 << 20
 

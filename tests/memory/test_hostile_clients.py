@@ -1,4 +1,4 @@
-"""Clients that ask for as much as they can: a node's memory stays bounded, others are served, nothing is lost (issue 5).
+"""Clients that ask for as much as they can: a node's memory stays bounded, others are served, nothing is lost.
 
 Each attack goes to the leader of three nodes. Meanwhile a client on every node counts, one by one. Limits on what clients
 hold of commands and answers are in test_client_memory.py and test_queue_memory.py.
@@ -11,8 +11,8 @@ import time
 
 import pytest
 
-from cluster import eventually
-from resp_client import Connection, ErrorReply, encode
+from support.cluster import eventually
+from support.resp_client import Connection, ErrorReply, encode
 
 pytestmark = pytest.mark.no_failover
 

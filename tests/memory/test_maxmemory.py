@@ -1,4 +1,4 @@
-"""`maxmemory`: the leader judges, keys go through the log, every replica agrees (R12, issue 5)."""
+"""`maxmemory`: the leader judges, keys go through the log, every replica agrees (R12)."""
 
 import random
 import threading
@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from cluster import SHARDS, eventually
-from resp_client import ErrorReply
+from support.cluster import SHARDS, eventually
+from support.resp_client import ErrorReply
 
 pytestmark = pytest.mark.slow_elections
 

@@ -4,7 +4,7 @@ import re
 import urllib.request
 
 import pytest
-from cluster import HTTP_OFFSET, eventually
+from support.cluster import HTTP_OFFSET, eventually
 
 MB = 1 << 20
 OWNERS = {"lazy_free", "history", "read_snapshots", "snapshot_scans", "region_checkpoints", "forwarded_replies"}

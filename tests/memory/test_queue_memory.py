@@ -8,8 +8,8 @@ import threading
 import time
 
 import pytest
-from cluster import eventually
-from resp_client import Connection, ErrorReply
+from support.cluster import eventually
+from support.resp_client import Connection, ErrorReply
 
 MB = 1 << 20
 CLIENTS = 8

@@ -6,11 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from cluster import HTTP_OFFSET, eventually
-from resp_client import ErrorReply, encode
-from test_active_regions import SECRET, order
-from test_console_api import ask
-from test_proxy import start_proxy  # noqa: F401
+from support.active_regions import SECRET, order
+from support.cluster import HTTP_OFFSET, eventually
+from support.console import ask
+from support.resp_client import ErrorReply, encode
 
 pytestmark = pytest.mark.slow_elections
 MB = 1 << 20
@@ -27,7 +26,7 @@ def held(node):
 
 
 @pytest.fixture
-def start(make_cluster, start_proxy):  # noqa: F811
+def start(make_cluster, start_proxy):
     """Returns the node with the data, and the process that relays its replies."""
 
     def region(name, environment):
@@ -142,7 +141,7 @@ def test_the_console_never_copies_large_elements(start):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("path", ["proxy", "pinned proxy"])
-def test_a_pipeline_beyond_the_read_ahead_of_the_proxy_does_not_stall(make_cluster, start_proxy, path):  # noqa: F811
+def test_a_pipeline_beyond_the_read_ahead_of_the_proxy_does_not_stall(make_cluster, start_proxy, path):
     home = make_cluster().start(1).nodes[0]
     home.call("SET", "big", VALUE)
     relay = start_proxy(home.port, "--set", "queue-memory-limit=1gb").wait_fit([home])

@@ -10,8 +10,8 @@ import pathlib
 from collections.abc import Callable
 
 import pytest
-from cluster import NO_FAILOVER, Cluster, eventually
-from resp_client import ErrorReply, as_map, encode
+from support.cluster import NO_FAILOVER, Cluster, eventually
+from support.resp_client import ErrorReply, as_map, encode
 
 MB = 1 << 20
 SETTINGS = [*NO_FAILOVER, "history-keep=600"]

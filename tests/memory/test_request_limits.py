@@ -4,10 +4,10 @@ import contextlib
 import random
 
 import pytest
-from cluster import eventually
-from fatal_requests import limit_memory
-from resp_client import encode
-from test_active_regions import group, merge
+from support.active_regions import group, merge
+from support.cluster import eventually
+from support.fatal_requests import limit_memory
+from support.resp_client import encode
 from test_relayed_replies import MB
 
 FILL = "for i = 1, 1000 do redis.call('SETBIT', '{k}' .. i, 8e6, 1) end"

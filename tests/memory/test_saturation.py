@@ -5,7 +5,7 @@ import subprocess
 import time
 
 import pytest
-from cluster import eventually
+from support.cluster import eventually
 
 # Snapshots again and again, also in the short run.
 SETTINGS = ["snapshot-log-size=64mb", "log-keep-size=16mb"]
@@ -21,7 +21,7 @@ WRITES_MIN = {"64 KB values": 5 * 1024}
 
 
 @pytest.mark.extended
-@pytest.mark.skipif(not shutil.which("redis-benchmark"), reason="no redis-benchmark: run tests/install-tools")
+@pytest.mark.skipif(not shutil.which("redis-benchmark"), reason="no redis-benchmark: run tools/install-tools")
 def test_saturating_load_causes_no_election(make_cluster, figures, long, tmp_path):
     cluster = make_cluster(SETTINGS).start(3)
     leader, terms = cluster.leader(), cluster.terms()

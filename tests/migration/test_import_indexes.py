@@ -3,11 +3,11 @@
 import subprocess
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply, as_map, encode
+from support.cluster import eventually
+from support.resp_client import ErrorReply, as_map, encode
+from support.transfer import addr, quorate, send
 from test_import_inputs import beside, load, node, refusal, shared_node  # noqa: F401
 from test_import_modules import Primary, aux, other, rdb, stream  # noqa: F401
-from transfer import addr, quorate, send
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.slow_elections

@@ -13,9 +13,9 @@ import tarfile
 import time
 
 import pytest
-from cluster import SLOW_ELECTIONS, Cluster, binary, eventually
-from resp_client import encode
-from transfer import LIBRARY, Beside, addr, contents, fill, quorate, send
+from support.cluster import SLOW_ELECTIONS, Cluster, binary, eventually
+from support.resp_client import encode
+from support.transfer import LIBRARY, Beside, addr, contents, fill, quorate, send
 
 RDB_HEAD, RDB_END = b"REDIS0011", b"\xff" + bytes(8)
 

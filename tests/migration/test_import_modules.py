@@ -11,9 +11,9 @@ import struct
 import threading
 
 import pytest
-from resp_client import Connection, ErrorReply, encode
+from support.resp_client import Connection, ErrorReply, encode
+from support.transfer import LIBRARY, addr, contents, fill, quorate, send
 from test_import_inputs import RDB_END, RDB_HEAD, beside, load, node, refusal, shared_node  # noqa: F401
-from transfer import LIBRARY, addr, contents, fill, quorate, send
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.slow_elections

@@ -12,10 +12,10 @@ import subprocess
 import time
 
 import pytest
-from cluster import binary, eventually
 from replicated_commands import SETUP, Dice, commands
-from resp_client import encode
-from transfer import Beside, addr, contents, quorate, send
+from support.cluster import binary, eventually
+from support.resp_client import encode
+from support.transfer import Beside, addr, contents, quorate, send
 
 pytestmark = pytest.mark.slow_elections
 MORE_SOURCES = [name for name in os.environ.get("QUORATE_IMPORT_SOURCES", "").split(",") if name]

@@ -13,18 +13,13 @@ import threading
 import time
 
 import pytest
-import variety
-from cluster import eventually
-from resp_client import Connection, ErrorReply
-from transfer import LIBRARY, WITH_FIELD_DEADLINES, Application, Beside, addr, contents, fill, quorate, send
+from support import variety
+from support.cluster import eventually
+from support.resp_client import Connection, ErrorReply
+from support.transfer import LIBRARY, WITH_FIELD_DEADLINES, Application, addr, contents, fill, quorate, send
+from support.transfer import arrives
 
 pytestmark = pytest.mark.slow_elections
-
-
-@pytest.fixture
-def beside(tmp_path):
-    with contextlib.closing(Beside(tmp_path)) as processes:
-        yield processes
 
 
 @pytest.fixture
@@ -34,13 +29,6 @@ def node(make_cluster):
 
 def live(source, node):
     return ["import", f"redis://{addr(source)}", "--into", addr(node)]
-
-
-def arrives(source, target):
-    """Waits until what was written so far is there, in all shards."""
-    keys, mark = [f"mark{n}" for n in range(16)], str(time.time()).encode()
-    eventually(lambda: source.call("MSET", *[word for key in keys for word in (key, mark)]), "the source takes writes")
-    eventually(lambda: target.call("MGET", *keys) == [mark] * len(keys), "all has arrived", 120)
 
 
 def load(beside, kind, file):

@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from resp_client import ErrorReply
+from support.resp_client import ErrorReply
+from support.transfer import addr, quorate
 from test_import_inputs import beside  # noqa: F401
-from transfer import addr, quorate
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.slow_elections

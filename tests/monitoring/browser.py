@@ -5,7 +5,7 @@ import shutil
 import subprocess
 from typing import Any
 
-from cluster import HTTP_OFFSET, REPOSITORY, Node, eventually
+from support.cluster import HTTP_OFFSET, REPOSITORY, Node, eventually
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 DESKTOP, PHONE = (1280, 900), (360, 740)

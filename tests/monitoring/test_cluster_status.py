@@ -7,10 +7,10 @@ import time
 import urllib.request
 
 import pytest
-from backups import metrics, run, warnings
-from cluster import HTTP_OFFSET, binary, eventually
-from resp_client import ErrorReply, as_map
-from test_origins import Source
+from support.backups import metrics, run, warnings
+from support.cluster import HTTP_OFFSET, binary, eventually
+from support.origin import Source
+from support.resp_client import ErrorReply, as_map
 
 
 def tool(command, node, *more):

@@ -5,11 +5,11 @@ import re
 
 import pytest
 from browser import CHROMIUM, Browser
-from cluster import HTTP_OFFSET, eventually
-from resp_client import as_map
-from test_tls import make, settings
+from support.cluster import HTTP_OFFSET, eventually
+from support.resp_client import as_map
+from support.tls import make, settings
 
-pytestmark = [pytest.mark.slow_elections, pytest.mark.skipif(CHROMIUM is None, reason="no chromium: tests/install-tools installs it")]
+pytestmark = [pytest.mark.slow_elections, pytest.mark.skipif(CHROMIUM is None, reason="no chromium: tools/install-tools installs it")]
 
 MARKUP = "<img src=x onerror=\"document.title='taken'\"><b>Ж</b>"
 

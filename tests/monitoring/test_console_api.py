@@ -1,32 +1,15 @@
 """The endpoints behind the console: permissions, the audit log, cross-site requests, bad input, and the restorable window."""
 
-import base64
-import http.client
 import json
 import subprocess
 from datetime import UTC, datetime
 
 import pytest
-from cluster import HTTP_OFFSET, binary, eventually
-from resp_client import ErrorReply, as_map
+from support.cluster import HTTP_OFFSET, binary, eventually
+from support.console import CONSOLE, ask
+from support.resp_client import ErrorReply, as_map
 
 pytestmark = pytest.mark.slow_elections
-
-CONSOLE = {"X-Quorate-Console": "1"}
-
-
-def ask(node, path, login=None, method="GET", headers=CONSOLE):
-    """The status, and the body as JSON if it is that."""
-    headers = headers | ({"Authorization": "Basic " + base64.b64encode(login.encode()).decode()} if login else {})
-    connection = http.client.HTTPConnection("127.0.0.1", node.port + HTTP_OFFSET, timeout=60)
-    try:
-        connection.request(method, f"/dashboard/{path}", headers=headers)
-        response = connection.getresponse()
-        body = response.read()
-        assert (response.getheader("WWW-Authenticate") is not None) == (response.status == 401 and "X-Quorate-Console" not in headers)
-        return response.status, json.loads(body) if response.getheader("Content-Type") == "application/json" else body
-    finally:
-        connection.close()
 
 
 def audited(node):

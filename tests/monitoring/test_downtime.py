@@ -7,7 +7,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import SLOW_ELECTIONS, eventually
+from support.cluster import SLOW_ELECTIONS, eventually
 
 
 def day(node):

@@ -5,12 +5,11 @@ import re
 import shutil
 import socket
 import subprocess
-import urllib.error
-import urllib.request
 
 import pytest
-from cluster import HTTP_OFFSET, binary, eventually
-from resp_client import ErrorReply
+from support.cluster import binary, eventually
+from support.endpoints import http, is_ready
+from support.resp_client import ErrorReply
 
 SMALL = "segment-size=1mb"  # nodes start sooner
 
@@ -19,21 +18,6 @@ SMALL = "segment-size=1mb"  # nodes start sooner
 def cluster(make_cluster):
     """Three nodes, three voters."""
     return make_cluster(settings=[SMALL]).start(3)
-
-
-def http(node, path):
-    """Status and body; status 0 if nobody answers."""
-    try:
-        with urllib.request.urlopen(f"http://{node.host}:{node.port + HTTP_OFFSET}{path}", timeout=2) as answer:
-            return answer.status, answer.read().decode()
-    except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
-    except OSError:
-        return 0, ""
-
-
-def is_ready(node):
-    return http(node, "/health/ready")[0] == 200
 
 
 def metrics(node):

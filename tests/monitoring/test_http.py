@@ -8,9 +8,9 @@ import ssl
 import urllib.parse
 
 import pytest
-from cluster import HTTP_OFFSET, eventually
-from resp_client import ErrorReply, as_map
-from test_tls import client, make, settings, tls_only
+from support.cluster import HTTP_OFFSET, eventually
+from support.resp_client import ErrorReply, as_map
+from support.tls import client, make, settings, tls_only
 
 pytestmark = pytest.mark.slow_elections
 

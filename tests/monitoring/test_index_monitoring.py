@@ -4,10 +4,10 @@ import base64
 import urllib.request
 
 import pytest
-from cluster import HTTP_OFFSET, eventually
-from resp_client import ErrorReply
-from test_console_api import ask
-from transfer import send
+from support.cluster import HTTP_OFFSET, eventually
+from support.console import ask
+from support.resp_client import ErrorReply
+from support.transfer import send
 
 pytestmark = pytest.mark.slow_elections
 USERS = {"all": "~* +@all", "prefix": "%R~secret:* +ft._list +ft.info", "one-key": "~secret: +@all", "writer": "%W~* +@all"}

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from cluster import eventually
+from support.cluster import eventually
 
 pytestmark = pytest.mark.slow_elections
 

@@ -5,8 +5,8 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply
+from support.cluster import eventually
+from support.resp_client import ErrorReply
 
 pytestmark = pytest.mark.slow_elections
 

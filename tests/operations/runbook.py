@@ -23,9 +23,9 @@ from collections import deque
 from pathlib import Path
 
 import runbook_page
-from cluster import PATIENCE, REPOSITORY, Cluster
 from runbook_hosts import DATA_DIRECTORY, Hosts, Server
 from runbook_page import Command
+from support.cluster import PATIENCE, REPOSITORY, Cluster
 
 PAGES = Path(REPOSITORY) / "docs"
 SERVER = re.compile(r"(sudo (-u \w+ )?)?quorate (server|proxy)\b")

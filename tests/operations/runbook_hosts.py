@@ -24,7 +24,7 @@ import time
 import uuid
 from pathlib import Path
 
-from cluster import PATIENCE, Cluster, Node, binary, is_free
+from support.cluster import PATIENCE, Cluster, Node, binary, is_free
 
 SHIMS = Path(__file__).parent / "shims"
 COMMAND_TIMEOUT = 4 * PATIENCE

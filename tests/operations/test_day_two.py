@@ -9,9 +9,9 @@ import time
 
 import pytest
 import redis
-from cluster import REPOSITORY, binary, eventually
 from redis.backoff import ExponentialBackoff
 from redis.retry import Retry
+from support.cluster import REPOSITORY, binary, eventually
 
 pytestmark = pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="only Debian makes its packages")
 

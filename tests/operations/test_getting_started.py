@@ -1,10 +1,10 @@
 """docs/getting-started.md is executed as printed."""
 
 import pytest
-from cluster import SHARDS, eventually
-from resp_client import as_map
 from runbook import PAGES, Runbook, group
 from runbook_hosts import Hosts
+from support.cluster import SHARDS, eventually
+from support.resp_client import as_map
 
 
 @pytest.mark.skipif(SHARDS != 1, reason="the page prints the replies of a cluster with one shard")

@@ -3,8 +3,8 @@
 import random
 
 import pytest
-from backups import metrics, run
-from cluster import HTTP_OFFSET, eventually
+from support.backups import metrics, run
+from support.cluster import HTTP_OFFSET, eventually
 
 BUS_OFFSET = 10_000
 DEBUG = "enable-debug-command=yes"

@@ -11,18 +11,17 @@ from pathlib import Path
 import pytest
 import redis
 import runbook_page
-from backups import KEY_PAIRS, ship
-from cluster import HTTP_OFFSET, REPOSITORY, SHARDS, binary, eventually
-from fatal_requests import ENDLESS, FATAL, STEPS_MAX, crash_loop, named_request
-from load import Load
-from mock_s3 import Bucket
 from redis.backoff import NoBackoff
 from redis.retry import Retry
-from resp_client import ErrorReply, as_map
 from runbook import PAGES, Runbook, group
 from runbook_hosts import DATA_DIRECTORY, Hosts
-from test_backup import now
-from two_regions import confirmed, order, regions
+from support.backups import KEY_PAIRS, now, ship
+from support.cluster import HTTP_OFFSET, REPOSITORY, SHARDS, binary, eventually
+from support.fatal_requests import ENDLESS, FATAL, STEPS_MAX, crash_loop, named_request
+from support.load import Load
+from support.mock_s3 import Bucket
+from support.resp_client import ErrorReply, as_map
+from support.two_regions import confirmed, order, regions
 
 # Pages whose commands need a package or Helm: test_debian_recipe.py and test_kubernetes.py execute them.
 ELSEWHERE = {"operations/install.md", "operations/kubernetes.md"}
@@ -631,7 +630,7 @@ def proxy(page):
 def migrating_from_redis(page):
     server = REPOSITORY / ".tools" / "redis" / "bin" / "redis-server"
     if not server.exists():
-        pytest.skip("no Redis 8.8: tests/install-tools gets it with micromamba")
+        pytest.skip("no Redis 8.8: tools/install-tools gets it with micromamba")
     page.hosts.add_shim("redis-server", f'exec {server} "$@"')
     page.placeholders |= {"old:6379": "10.0.0.9:6379", "-h old": "-h 10.0.0.9"}
     old = page.hosts.launch("redis-server --bind 10.0.0.9 --save '' --repl-diskless-sync-delay 0 --dbfilename old.rdb --protected-mode no", 9)

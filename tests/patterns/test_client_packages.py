@@ -5,8 +5,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from cluster import eventually
-from test_examples import blocks
+from support.cluster import eventually
+from support.guides import blocks
 
 PROGRAMS = Path(__file__).parent / "programs"
 WORKERS = {"sync": ("worker.py", "sync"), "asyncio": ("worker.py", "asyncio"), "node": ("worker.mjs",)}

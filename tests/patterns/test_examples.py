@@ -12,7 +12,8 @@ import subprocess
 import sys
 
 import pytest
-from cluster import REPOSITORY, binary, eventually, free_ports
+from support.cluster import REPOSITORY, binary, eventually, free_ports
+from support.guides import blocks
 
 # The expected output of each example. That of phone_call depends on timing, and is checked separately.
 PRINTED = {
@@ -55,11 +56,6 @@ def test_all_are_run():
     names = {path.name for path in (REPOSITORY / "examples").glob("[!.]*")}
     # tests/regions runs the shop, and tests/search the agent.
     assert names - {"shop", "agent"} == {f"{name}.{language}" for name in EXAMPLES for language in ("py", "mjs")}
-
-
-def blocks(guide, language):
-    page = (REPOSITORY / "docs" / "guides" / f"{guide}.md").read_text()
-    return [text for kind, text in re.findall(r"^```(\w*)\n(.*?)^```", page, re.DOTALL | re.MULTILINE) if language in (kind, None)]
 
 
 def run_snippets(guide, port, origin_port):

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from application import Application
-from cluster import REPOSITORY, Cluster, Node, eventually
+from support.application import Application
+from support.cluster import REPOSITORY, Cluster, Node, eventually
 
 HERE = Path(__file__).parent
 TSC = REPOSITORY / "tests" / "dashboard" / "node_modules" / ".bin" / "tsc"

@@ -12,11 +12,11 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster import REPOSITORY, eventually
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
 from redis.retry import Retry
-from resp_client import ErrorReply
+from support.cluster import REPOSITORY, eventually
+from support.resp_client import ErrorReply
 
 sys.path.insert(0, str(REPOSITORY / "clients" / "python"))
 import quorate.asyncio  # noqa: E402

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
-from cluster import PATIENCE, eventually
+from support.cluster import PATIENCE, eventually
 from test_python_package import Flavor, both, quorate, until
 from test_wrappers import node, relay, shared  # noqa: F401
 

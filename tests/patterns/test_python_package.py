@@ -9,7 +9,7 @@ import time
 
 import pytest
 import redis
-from cluster import PATIENCE
+from support.cluster import PATIENCE
 from test_once import quorate
 from test_wrappers import node, relay, shared  # noqa: F401
 

@@ -6,7 +6,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from cluster import PATIENCE, REPOSITORY, eventually
+from support.cluster import PATIENCE, REPOSITORY, eventually
 from test_wrappers import node, shared  # noqa: F401
 
 HEAD = """

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import redis
-from cluster import PATIENCE, REPOSITORY, Node
+from support.cluster import PATIENCE, REPOSITORY, Node
 from test_python_package import both, quorate
 from test_wrappers import node, relay, shared  # noqa: F401
 

@@ -6,7 +6,7 @@ import sys
 import time
 
 import pytest
-from cluster import eventually
+from support.cluster import eventually
 
 WORKER = """
 import random, sys, time, redis

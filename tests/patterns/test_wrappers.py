@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 import redis
-from cluster import Cluster, eventually
 from redis.backoff import NoBackoff
 from redis.retry import Retry
+from support.cluster import Cluster, eventually
 from test_once import beside_ioredis, quorate
 
 SCENARIOS = Path(__file__).parent.parent / "clients" / "node" / "wrapper.mjs"

@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from cluster import eventually
+from support.cluster import eventually
 
 
 def start(cluster, ports, at, *options, peers=None, secret=None, **environment):

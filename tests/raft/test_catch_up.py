@@ -3,8 +3,8 @@
 import random
 import time
 
-from cluster import eventually
-from load import Load
+from support.cluster import eventually
+from support.load import Load
 
 SETTINGS = ["snapshot-log-size=4mb", "log-keep-size=1mb", "segment-size=1mb"]
 VALUE_BYTES = 10_000

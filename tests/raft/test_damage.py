@@ -3,7 +3,7 @@
 import os
 
 import pytest
-from cluster import PATIENCE
+from support.cluster import PATIENCE
 
 ENTRIES = 200
 

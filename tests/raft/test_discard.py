@@ -6,15 +6,15 @@ import subprocess
 import time
 
 import pytest
-from backups import run, ship, warnings
-from cluster import eventually
-from fatal_requests import ENDLESS, FATAL, FATAL_WHEN_SERVED, STEPS_MAX, crash_loop, current_run, named_request, reap
-from injection import require_bug
-from load import Load
-from resp_client import as_map, encode
-from test_health import http
-from transfer import addr
-from two_regions import confirmed, order
+from support.backups import run, ship, warnings
+from support.cluster import eventually
+from support.endpoints import http
+from support.fatal_requests import ENDLESS, FATAL, FATAL_WHEN_SERVED, STEPS_MAX, crash_loop, current_run, named_request, reap
+from support.injection import require_bug
+from support.load import Load
+from support.resp_client import as_map, encode
+from support.transfer import addr
+from support.two_regions import confirmed, order
 
 CRASHES = "EntryCrashesProcess"
 

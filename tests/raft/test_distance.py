@@ -2,8 +2,8 @@
 
 import time
 
-from cluster import BUS_OFFSET
-from network import SlowWays
+from support.cluster import BUS_OFFSET
+from support.network import SlowWays
 
 ROUND_TRIP = 0.1
 IDLE = 3.0

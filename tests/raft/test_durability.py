@@ -4,8 +4,8 @@ import os
 import time
 
 import pytest
-from cluster import eventually
-from load import Load
+from support.cluster import eventually
+from support.load import Load
 
 
 def kill_all(cluster):

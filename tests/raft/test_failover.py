@@ -3,8 +3,8 @@
 import statistics
 import time
 
-from cluster import eventually
-from load import Load, assert_pauses_below
+from support.cluster import eventually
+from support.load import Load, assert_pauses_below
 
 CLIENTS = 20
 # How long the writing goes on before and after each fault, seconds.

@@ -4,7 +4,7 @@ import shutil
 import subprocess
 
 import pytest
-from cluster import PATIENCE, Node, binary
+from support.cluster import PATIENCE, Node, binary
 
 
 @pytest.fixture

@@ -5,8 +5,8 @@ import shutil
 import time
 
 import pytest
-from cluster import PATIENCE, eventually
-from load import Load
+from support.cluster import PATIENCE, eventually
+from support.load import Load
 
 
 @pytest.fixture

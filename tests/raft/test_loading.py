@@ -1,8 +1,8 @@
 """No command runs without the SELECT, MULTI or WATCH that a loading node has refused."""
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply
+from support.cluster import eventually
+from support.resp_client import ErrorReply
 
 SET = ("SET", "k", "v")
 

@@ -2,8 +2,8 @@
 
 import time
 
-from cluster import eventually
-from load import Load
+from support.cluster import eventually
+from support.load import Load
 
 # A follower campaigns after 1.5 to 1.6 s: longer than a stall of a busy machine, and about half of the command's duration.
 TIMING = ["heartbeat-interval=100", "election-timeout-min=700", "election-timeout-max=800", "write-timeout=30000"]

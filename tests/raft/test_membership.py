@@ -3,9 +3,9 @@
 import time
 
 import pytest
-from cluster import eventually
-from load import Load
-from resp_client import ErrorReply
+from support.cluster import eventually
+from support.load import Load
+from support.resp_client import ErrorReply
 
 
 def test_one_node_alone_is_durable(make_cluster):

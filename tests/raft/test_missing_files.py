@@ -4,21 +4,9 @@ import shutil
 import subprocess
 
 import pytest
-from cluster import PATIENCE, binary, eventually
-from test_groups import groups, wait_groups
-
-KEYS = 150
-SETTINGS = ["segment-size=1mb", "log-keep-size=0", "scrub-rate=1gb", "shards=1"]
-
-
-def fill(node):
-    """Writes `KEYS` keys, of which the first are only in a snapshot."""
-    with node.connect() as connection:
-        for n in range(KEYS):
-            assert connection.call("SET", f"k:{n}", "v" * 30_000) == "OK"
-            if n == KEYS // 2:
-                assert connection.call("SAVE") == "OK"
-    eventually(lambda: not (node.folder / f"log/{1:020}.log").exists(), "the log is compacted")
+from support.cluster import PATIENCE, binary, eventually
+from support.compacted_log import KEYS, SETTINGS, fill
+from support.shards import groups, wait_groups
 
 
 def wait_replaced(node, name):

@@ -2,11 +2,11 @@
 
 import time
 
-import network
 import pytest
-from cluster import SHARDS, eventually
-from load import Load, assert_pauses_below
-from resp_client import ErrorReply
+from support import network
+from support.cluster import SHARDS, eventually
+from support.load import Load, assert_pauses_below
+from support.resp_client import ErrorReply
 
 CLIENTS = 20
 WRITE_TIMEOUT = 5.0

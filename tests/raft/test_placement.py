@@ -1,21 +1,12 @@
 """Who votes and who leads: zones, draining, replacement, witnesses."""
 
 import subprocess
-import urllib.error
-import urllib.request
 
 import pytest
-from cluster import HTTP_OFFSET, binary, eventually
-from load import Load
-from resp_client import ErrorReply, as_map
-
-
-def health(node, what):
-    try:
-        with urllib.request.urlopen(f"http://{node.host}:{node.port + HTTP_OFFSET}/health/{what}", timeout=10) as answer:
-            return answer.status
-    except urllib.error.HTTPError as error:
-        return error.code
+from support.cluster import binary, eventually
+from support.endpoints import health
+from support.load import Load
+from support.resp_client import ErrorReply, as_map
 
 
 def voters(node):

@@ -4,8 +4,8 @@ import threading
 import time
 
 import pytest
-from cluster import SHARDS, eventually
-from resp_client import ErrorReply
+from support.cluster import SHARDS, eventually
+from support.resp_client import ErrorReply
 
 
 class Threads:

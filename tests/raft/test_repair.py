@@ -10,17 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from cluster import LOGS, PATIENCE, binary, eventually
-from test_health import http, is_ready
+from support.cluster import LOGS, PATIENCE, binary, eventually
+from support.endpoints import http, is_ready
+from support.repair import KEYS, erase_sector, fill, place_of, restart_as_recovering_voter
 
-KEYS = 200
 SMALL_LOG = ["segment-size=1mb", "log-keep-size=0"]
-
-
-def fill(node, count=KEYS, size=500):
-    with node.connect() as connection:
-        for n in range(count):
-            assert connection.call("SET", f"k:{n}", f"<{n}>".ljust(size, "v")) == "OK"
 
 
 def flip(path, place, mask=0x10):
@@ -29,30 +23,6 @@ def flip(path, place, mask=0x10):
         byte = file.read(1)[0]
         file.seek(place)
         file.write(bytes([byte ^ mask]))
-
-
-def place_of(node, text):
-    """The segment and the offset at which a node's log has `text`."""
-    return next((path, at) for path in sorted(node.folder.glob("log/*.log")) if (at := path.read_bytes().find(text)) >= 0)
-
-
-def erase_sector(node, text):
-    """Zeroes the part of a stopped node's log around `text`, with the header of its entry."""
-    path, at = place_of(node, text)
-    with path.open("r+b") as file:
-        file.seek(at - 2048)
-        file.write(bytes(4096))
-
-
-def restart_as_recovering_voter(node, text):
-    """The node must cut its log at `text`. It then stays a recovering voter for an election timeout, which outlasts the test."""
-    node.kill()
-    erase_sector(node, text)
-    node.args += ["--set", "election-timeout-min=299999", "--set", "election-timeout-max=300000", "--set", "write-timeout=600000"]
-    node.restart()
-    assert "the log was cut there" in node.log()
-    eventually(lambda: "does not vote in shard" in http(node, "/health/ready")[1], "only its vote keeps it from being ready")
-    eventually(lambda: node.status()["failures-to-spare"] == 0, "it leaves itself out")
 
 
 def newest_snapshot(node):
@@ -151,7 +121,7 @@ def test_voters_that_have_recovered_from_a_cut_log_elect_the_leader_of_a_new_log
         erase_sector(node, b"<100>")
         node.restart()
         assert "the log was cut there" in node.log()
-        eventually(lambda: is_ready(node), "it votes again")  # noqa: B023
+        eventually(lambda: is_ready(node), "it votes again")
 
     add_log(small.nodes[0])
     assert_whole(small)

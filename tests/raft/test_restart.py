@@ -3,8 +3,8 @@
 import time
 
 import pytest
-from cluster import PATIENCE, eventually
-from resp_client import ErrorReply
+from support.cluster import PATIENCE, eventually
+from support.resp_client import ErrorReply
 
 
 @pytest.fixture

@@ -4,12 +4,12 @@ import re
 import shutil
 
 import pytest
-from backups import run
-from cluster import eventually
-from injection import require_bug
-from test_groups import groups
+from support.backups import run
+from support.cluster import eventually
+from support.injection import require_bug
+from support.shards import groups
+from support.volumes import revert, start, write
 from test_identity import ends
-from test_reverted_volumes import revert, start, write
 
 pytestmark = pytest.mark.slow_elections
 

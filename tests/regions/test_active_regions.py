@@ -8,57 +8,13 @@ from pathlib import Path
 
 import pytest
 import redis
-from backups import metrics, run, ship, warnings
-from cluster import eventually, free_ports
-from link import Link
-from resp_client import ErrorReply, as_map
-from test_tls import certificates, settings  # noqa: F401
+from support.active_regions import LIBRARY, SECRET, group, merge, order, refused, states
+from support.backups import metrics, run, ship, warnings
+from support.cluster import eventually, free_ports
+from support.resp_client import ErrorReply, as_map
+from support.tls import settings
 
 pytestmark = pytest.mark.slow_elections
-SECRET = "region-secret=a secret of the regions"
-LIBRARY = "#!lua name=shop\nredis.register_function('take', function(keys) return redis.call('DECR', keys[1]) end)"
-
-
-@pytest.fixture
-def region(make_cluster):
-    """Starts a cluster that can become a region, and returns its first node. Other regions reach it through `node.link`."""
-    links = []
-
-    def start(name, *more, nodes=1):
-        cluster = make_cluster([SECRET, f"region={name}", "shard-logs=shared", "write-timeout=30000", *more]).start(nodes)
-        node = cluster.nodes[0]
-        node.cluster = cluster
-        if nodes == 1:
-            node.link = Link(node.port, delay=0.005)
-            links.append(node.link)
-            node.args += ["--set", f"region-addresses={node.link.address}"]
-            node.call("CONFIG", "SET", "region-addresses", node.link.address)
-        return node
-
-    yield start
-    for link in links:
-        link.cut()
-
-
-def order(node, *words):
-    return eventually(lambda: node.call("QUORATE", "REGION", *words, timeout=60), f"{words} succeeds", timeout=60)
-
-
-def group(east, *others):
-    """All regions write all keys, except that east is the home of `home:`."""
-    for other in others:
-        order(other, "JOIN", f"127.0.0.1:{east.port}")
-    order(east, "WRITERS", "home:", "east")
-    order(east, "WRITERS", "", *states(east))
-
-
-def states(node):
-    return {row["name"]: row["state"] for row in map(as_map, node.call("QUORATE", "REGION", "STATUS"))}
-
-
-def merge(*nodes):
-    for node in nodes:
-        assert node.call("QUORATE", "REGION", "WAIT", len(nodes) - 1, 60_000, timeout=70) == len(nodes) - 1
 
 
 def conflicts(node, *options):
@@ -68,11 +24,6 @@ def conflicts(node, *options):
 def has_blocked_pop(node):
     """INFO also counts the links of other regions, which wait for changesets."""
     return any(b"flags=b " in line and b"cmd=blpop" in line for line in node.call("CLIENT", "LIST").splitlines())
-
-
-def refused(target, text, *args):
-    with pytest.raises(ErrorReply, match=text):
-        target.call(*args)
 
 
 def test_the_shop_goes_through_a_partition(make_cluster):
@@ -314,7 +265,7 @@ def test_a_lost_primary_is_taken_over_and_lists_its_void_writes(region):
     assert [(entry["reason"], entry["command"]) for entry in conflicts(east)] == [("void", [b"SET", b"home:k", b"void"])]
 
 
-def test_tls_a_password_eviction_and_a_restore(make_cluster, certificates, tmp_path):  # noqa: F811
+def test_tls_a_password_eviction_and_a_restore(make_cluster, certificates, tmp_path):
     (tmp_path / "backups").mkdir()
     ports, nodes = [next(free_ports()) for _ in range(2)], []
     for name, port, more in (("east", ports[0], []), ("west", ports[1], [f"backup-to={tmp_path}/backups"])):

@@ -1,12 +1,11 @@
 """The conflicts that do not fit into memory stay readable from each node's disk."""
 
 import pytest
-from backups import warnings
-from cluster import eventually
-from test_active_regions import group, order, refused, region  # noqa: F401
+from support.active_regions import group, order, refused
+from support.backups import warnings
+from support.cluster import eventually
 
 pytestmark = pytest.mark.slow_elections
-# ruff: noqa: F811
 
 CONFLICTS = "QUORATE", "REGION", "CONFLICTS"
 KEYS = 600

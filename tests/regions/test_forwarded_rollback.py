@@ -3,14 +3,13 @@
 import contextlib
 
 import pytest
-from cluster import eventually
-from injection import require_bug
-from lossy_relay import LossyRelay
-from test_active_regions import group, merge, order, region  # noqa: F401
-from test_group_histories import copy_volume, roll_back, start
+from support.active_regions import group, merge, order
+from support.cluster import eventually
+from support.group_histories import copy_volume, roll_back, start
+from support.injection import require_bug
+from support.lossy_relay import LossyRelay
 
 pytestmark = pytest.mark.slow_elections
-# ruff: noqa: F811
 
 WAIT = ("QUORATE", "REGION", "WAIT", 1, 0)
 

@@ -1,13 +1,11 @@
 """What active-active regions share beside their keys: messages, confirmations, snapshots and Redis replicas."""
 
 import pytest
-from cluster import eventually
-from test_active_regions import group, merge, order, refused, region, states  # noqa: F401
-from test_transfer import arrives, beside  # noqa: F401
-from transfer import contents
+from support.active_regions import group, merge, order, refused, states
+from support.cluster import eventually
+from support.transfer import arrives, contents
 
 pytestmark = pytest.mark.slow_elections
-# ruff: noqa: F811
 
 
 def test_messages_cross_regions_with_a_forwarded_transaction_or_the_setting(region):

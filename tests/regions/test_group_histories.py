@@ -4,37 +4,14 @@ import re
 import shutil
 
 import pytest
-from backups import run, warnings
-from cluster import eventually
-from test_active_regions import group, merge, order, refused, region, states  # noqa: F401
-from test_group_runbooks import assert_connected, at, rejoin, replay
-from test_health import is_ready
+from support.active_regions import group, merge, order, refused, states
+from support.backups import run, warnings
+from support.cluster import eventually
+from support.endpoints import is_ready
+from support.group_histories import assert_both_histories_survive, confirm, copy_volume, roll_back, start
+from support.group_runbooks import assert_connected, at, rejoin, replay
 
 pytestmark = pytest.mark.slow_elections
-# ruff: noqa: F811
-
-
-def start(*nodes):
-    for node in nodes:
-        node.launch().wait_answers()
-
-
-def copy_volume(node):
-    node.terminate()
-    shutil.copytree(node.folder, f"{node.folder}.copy")
-    start(node)
-
-
-def roll_back(node):
-    """Leaves the node stopped."""
-    node.kill()
-    shutil.rmtree(node.folder)
-    shutil.move(f"{node.folder}.copy", node.folder)
-
-
-def confirm(node, *write):
-    node.call(*write)
-    assert node.call("QUORATE", "REGION", "WAIT", 1, 60_000, timeout=70) == 1
 
 
 def test_both_regions_remember_a_rollback(region):
@@ -123,27 +100,6 @@ def test_a_merged_flush_is_one_mass_deletion(region):
 
 def test_two_regions_with_different_histories_of_a_third_one_lose_neither(region):
     assert_both_histories_survive(region("east"), region("west"), region("north"))
-
-
-def assert_both_histories_survive(east, west, north):
-    group(east, west, north)
-    north.kill()
-    copy_volume(west)
-    confirm(west, "SET", "old", 1)
-    east.kill()
-    roll_back(west)
-    start(west, north)
-    confirm(west, "SET", "new", 1)
-    west.kill()
-    start(east)
-    eventually(lambda: states(east)["north"] == "diverged" and "another history of region west" in warnings(east), "east reports it")
-    order(east, "TAKEOVER", "west", "north", "FORCE")
-    eventually(lambda: not is_ready(north), "north learns of it")
-    rejoin(north, east)
-    (file,) = north.folder.glob("lost-writes-*-of-west.resp")
-    assert run("replay", file, "--addr", at(east))[0] == 0
-    assert_connected(east, north)
-    assert north.call("MGET", "old", "new") == [b"1", b"1"]
 
 
 def test_a_region_that_was_rolled_back_and_recovered_saves_its_new_writes(region):

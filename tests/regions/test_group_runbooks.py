@@ -3,40 +3,16 @@
 import shutil
 
 import pytest
-from backups import run, warnings
-from cluster import eventually, free_ports
-from resp_client import ErrorReply, as_map
-from test_active_regions import LIBRARY, SECRET, group, merge, order, refused, region, states  # noqa: F401
-from test_health import is_ready
-from test_tls import certificates, settings  # noqa: F401
-from two_regions import regions, start_regions
+from support.active_regions import LIBRARY, SECRET, group, merge, order, refused, states
+from support.backups import run, warnings
+from support.cluster import eventually, free_ports
+from support.endpoints import is_ready
+from support.group_runbooks import assert_connected, at, rejoin, replay
+from support.resp_client import ErrorReply, as_map
+from support.tls import settings
+from support.two_regions import regions, start_regions
 
 pytestmark = pytest.mark.slow_elections
-# ruff: noqa: F811
-
-
-def at(node):
-    return f"127.0.0.1:{node.port}"
-
-
-def assert_connected(*nodes):
-    """Writes get through in both directions, and so do forwarded commands."""
-    for node in nodes:
-        eventually(lambda node=node: node.call("SET", "home:probe", node.port, timeout=60), "the home answers", timeout=60)
-        node.call("SET", f"probe:{node.port}", 1)
-    merge(*nodes)
-    assert all(node.call("DEL", f"probe:{other.port}") == 1 for node, other in zip(nodes, nodes[1:] + nodes[:1], strict=True))
-
-
-def rejoin(node, primary):
-    order(node, "JOIN", at(primary))
-    order(primary, "WRITERS", "", *states(primary))
-
-
-def replay(source, target):
-    (file,) = source.folder.glob("lost-writes-*.resp")
-    code, text = run("replay", file, "--addr", at(target))
-    assert code == 0, text
 
 
 @pytest.mark.parametrize("has_backup", [False, True], ids=["empty", "restored"])

@@ -4,8 +4,8 @@ import re
 from pathlib import Path
 
 import pytest
-from cluster import eventually
-from two_regions import confirmed, regions, start_regions
+from support.cluster import eventually
+from support.two_regions import confirmed, regions, start_regions
 
 pytestmark = pytest.mark.slow_elections
 VALUE_BYTES = 80 << 20

@@ -5,9 +5,9 @@ import subprocess
 import time
 
 import pytest
-from backups import run, warnings
-from cluster import eventually
-from two_regions import confirmed, order, start_regions
+from support.backups import run, warnings
+from support.cluster import eventually
+from support.two_regions import confirmed, order, start_regions
 
 pytestmark = pytest.mark.slow_elections
 LIBRARY = "#!lua name=shop\nredis.register_function('draw', function(keys) return redis.call('SPOP', keys[1]) end)"

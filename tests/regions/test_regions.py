@@ -7,13 +7,12 @@ import subprocess
 
 import pytest
 import redis
-from backups import metrics, run, ship, warnings
-from cluster import eventually, free_ports
-from load import Load
-from resp_client import Connection, ErrorReply
-from test_proxy import start_proxy  # noqa: F401
-from test_tls import certificates, settings  # noqa: F401
-from two_regions import confirmed, order, regions, start_regions
+from support.backups import metrics, run, ship, warnings
+from support.cluster import eventually, free_ports
+from support.load import Load
+from support.resp_client import Connection, ErrorReply
+from support.tls import settings
+from support.two_regions import confirmed, order, regions, start_regions
 
 pytestmark = pytest.mark.slow_elections
 LIBRARY = "#!lua name=shop\nredis.register_function('stock', function() return redis.call('GET', 'stock') end)"
@@ -24,7 +23,7 @@ def refused(node, text, *args):
         node.call(*args, timeout=30)
 
 
-def test_a_switchover_loses_nothing_and_clients_of_both_regions_go_on(make_cluster, start_proxy):  # noqa: F811
+def test_a_switchover_loses_nothing_and_clients_of_both_regions_go_on(make_cluster, start_proxy):
     cluster = make_cluster(["shards=4", "write-timeout=30000"])
     east, west = start_regions(cluster, 3)
     assert list(east[0].roles().values()).count("standby") == 3
@@ -48,7 +47,7 @@ def test_a_switchover_loses_nothing_and_clients_of_both_regions_go_on(make_clust
     assert [(region["name"], region["role"]) for region in status["regions"]] == [("east", "primary"), ("west", "standby")]
 
 
-def test_everything_carries_over_a_takeover_with_tls(make_cluster, certificates, start_proxy, tmp_path):  # noqa: F811
+def test_everything_carries_over_a_takeover_with_tls(make_cluster, certificates, start_proxy, tmp_path):
     (tmp_path / "backups").mkdir()
     cluster = make_cluster([f"backup-to={tmp_path}/backups", "history-keep=600"])
     (east,), (west,) = start_regions(cluster, 1, *settings(certificates, 0, tls_cluster="yes"))
@@ -108,7 +107,7 @@ def test_everything_carries_over_a_takeover_with_tls(make_cluster, certificates,
     cluster.assert_digests_equal()
 
 
-def test_an_arbiter_lets_the_standby_take_over_and_fences_the_primary(make_cluster, certificates):  # noqa: F811
+def test_an_arbiter_lets_the_standby_take_over_and_fences_the_primary(make_cluster, certificates):
     tls_port = next(free_ports())
     arbiter = make_cluster().add(*settings(certificates, tls_port))
     arbiter.wait_answers()

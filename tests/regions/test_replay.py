@@ -4,9 +4,9 @@ import shlex
 import subprocess
 
 import pytest
-from backups import run
-from cluster import binary, eventually
-from resp_client import encode
+from support.backups import run
+from support.cluster import binary, eventually
+from support.resp_client import encode
 
 pytestmark = pytest.mark.slow_elections
 PROGRESS = "quorate:lost-writes:replayed"

@@ -4,9 +4,9 @@ import shutil
 import time
 
 import pytest
-from backups import run, ship
-from cluster import eventually
-from two_regions import order, start_regions
+from support.backups import run, ship
+from support.cluster import eventually
+from support.two_regions import order, start_regions
 
 pytestmark = pytest.mark.slow_elections
 EXIT_REMOVED = 3

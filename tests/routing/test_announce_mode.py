@@ -3,9 +3,9 @@
 import contextlib
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply, as_map
-from transfer import Beside, addr, quorate
+from support.cluster import eventually
+from support.resp_client import ErrorReply, as_map
+from support.transfer import Beside, addr, quorate
 
 pytestmark = pytest.mark.slow_elections
 

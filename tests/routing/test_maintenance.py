@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
-from cluster import eventually
 from compat.resp import Raw
 from redis.backoff import NoBackoff
 from redis.retry import Retry
+from support.cluster import eventually
 
 
 def listener(node, *words):

@@ -1,54 +1,17 @@
 """`quorate proxy`."""
 
-import json
 import random
-import signal
 import socket
 import ssl
-import subprocess
-import urllib.request
 
 import pytest
 import redis
-from cluster import HTTP_OFFSET, Node, binary, eventually, free_ports
-from load import Load
-from resp_client import Connection, ErrorReply
-from test_placement import health
-from test_tls import client as encrypted
-from test_tls import make, settings, tls_only
-
-
-class Proxy(Node):
-    def launch(self):
-        self.process = subprocess.Popen([binary(), "proxy", "--listen", f"{self.host}:{self.port}", *map(str, self.args)])
-        eventually(lambda: health(self, "live") == 200, "the proxy runs")
-        return self
-
-    def page(self):
-        with urllib.request.urlopen(f"http://{self.host}:{self.port + HTTP_OFFSET}/status", timeout=10) as answer:
-            return json.load(answer)
-
-    def of_nodes(self, field):
-        return {node["id"]: node[field] for node in self.page()["nodes"]}
-
-    def wait_fit(self, nodes):
-        fit = lambda: {node["id"] for node in self.page()["nodes"] if node["ready"] and not node["lags"]}  # noqa: E731
-        eventually(lambda: fit() == {node.number for node in nodes}, f"{nodes} are fit")
-        return self
-
-
-@pytest.fixture
-def start_proxy(tmp_path):
-    started = []
-
-    def start(port, *args):
-        started.append(Proxy(0, "127.0.0.1", next(free_ports()), tmp_path, ["--cluster", f"127.0.0.1:{port}", *args]))
-        return started[-1].launch()
-
-    yield start
-    for proxy in started:
-        proxy.process.send_signal(signal.SIGTERM)
-        assert proxy.process.wait(30) == 0
+from support.cluster import HTTP_OFFSET, eventually
+from support.endpoints import health
+from support.load import Load
+from support.resp_client import Connection, ErrorReply
+from support.tls import client as encrypted
+from support.tls import make, settings, tls_only
 
 
 def home(cluster, client_id):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from cluster import eventually
-from resp_client import ErrorReply, as_map
+from support.cluster import eventually
+from support.resp_client import ErrorReply, as_map
 
 
 def ask(node, *words):

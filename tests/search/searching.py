@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import NO_FAILOVER, Cluster, eventually
-from resp_client import ErrorReply
+from support.cluster import NO_FAILOVER, Cluster, eventually
+from support.resp_client import ErrorReply
 
 CREATE = ("FT.CREATE", "i", "PREFIX", 1, "d:", "SCHEMA", "n", "NUMERIC", "tag", "TAG", "text", "TEXT", "NOSTEM")
 

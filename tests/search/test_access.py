@@ -3,9 +3,8 @@
 import select
 
 import pytest
-from resp_client import as_map
 from searching import found, key, log_in, refused, reset, shared_cluster
-from test_proxy import start_proxy  # noqa: F401
+from support.resp_client import as_map
 
 QUERIES = [("FT.SEARCH", "i", "*"), ("FT.AGGREGATE", "i", "*"), ("FT.TAGVALS", "i", "tag"), ("FT.INFO", "i")]
 
@@ -93,7 +92,7 @@ def test_a_reply_beyond_the_memory_limit_is_an_error(node):
     assert len(node.call(*QUERIES[0], "LIMIT", 0, 2)) == 5
 
 
-def test_the_proxy_passes_searches_and_cursors(node, start_proxy):  # noqa: F811
+def test_the_proxy_passes_searches_and_cursors(node, start_proxy):
     with start_proxy(node.port).wait_fit([node]).connect() as c:
         assert len(found(c)) == 3
         cursor = c.call(*QUERIES[1], "WITHCURSOR", "COUNT", 2)[1]

@@ -6,10 +6,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply, as_map, encode
 from searching import CREATE, counter, endless_query, found, key, refused, reset, shared_cluster, wait_running
-from test_active_regions import group, merge, order, region  # noqa: F401
+from support.active_regions import group, merge, order
+from support.cluster import eventually
+from support.resp_client import ErrorReply, as_map, encode
 
 pytestmark = pytest.mark.slow_elections
 
@@ -209,7 +209,7 @@ def test_a_search_fails_on_a_witness_and_without_a_majority(make_cluster):
         assert known.receive().code == unknown.receive().code == "NOQUORUM"
 
 
-def test_a_region_searches_its_forwarded_writes(region):  # noqa: F811
+def test_a_region_searches_its_forwarded_writes(region):
     east, west = region("east"), region("west")
     group(east, west)
     order(east, "WRITERS", "d:east:", "east")

@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 import redis
-from cluster import eventually
 from searching import counter, log_in, refused, reset, shared_cluster
+from support.cluster import eventually
 
 pytestmark = pytest.mark.slow_elections
 AGGREGATE = ("FT.AGGREGATE", "i", "*", "LOAD", 2, "@n", "@payload", "WITHCURSOR", "COUNT", 2)

@@ -1,15 +1,13 @@
 """The definitions of search indexes reach new logs, restored clusters and other regions, and do not exist at cluster version 7."""
 
 import pytest
-from backups import ship
-from cluster import binary, eventually
-from resp_client import ErrorReply
-from test_active_regions import group, merge, region  # noqa: F401
-from test_backup import now
-from test_backup_chain import saving
+from support.active_regions import group, merge
+from support.backups import now, saving, ship
+from support.cluster import binary, eventually
+from support.resp_client import ErrorReply
+from support.transfer import addr, quorate
+from support.two_regions import confirmed, order, start_regions
 from test_released_patterns import GOLDEN, SETTINGS, restore, unpack
-from transfer import addr, quorate
-from two_regions import confirmed, order, start_regions
 
 pytestmark = pytest.mark.slow_elections
 CREATE = ("FT.CREATE", "i", "PREFIX", 1, "d:", "SCHEMA", "tag", "TAG")
@@ -69,7 +67,7 @@ def test_a_standby_region_takes_over(make_cluster):
     assert found(west) == [b"d:1", b"d:2"]
 
 
-def test_any_active_region_defines_an_index_for_all(region):  # noqa: F811
+def test_any_active_region_defines_an_index_for_all(region):
     nodes = east, west = region("east"), region("west")
     group(east, west)
     define(west)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster import binary, eventually
-from resp_client import ErrorReply
+from support.cluster import binary, eventually
+from support.resp_client import ErrorReply
 from searching import refused
 
 

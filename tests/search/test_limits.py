@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster import eventually
-from resp_client import ErrorReply
+from support.cluster import eventually
+from support.resp_client import ErrorReply
 from searching import CREATE, counter, found, key, refused, reset
 
 

@@ -5,10 +5,10 @@ import hashlib
 
 import pytest
 import redis
-from cluster import Cluster, eventually
-from resp_client import ErrorReply, as_map
 from searching import counter, found, key, refused, reset
-from test_tls import certificates, client, settings  # noqa: F401
+from support.cluster import Cluster, eventually
+from support.resp_client import ErrorReply, as_map
+from support.tls import client, settings
 
 SETTINGS = ["shards=3", "shard-placement=spread", "replication-factor=1", "search-timeout=0", "write-timeout=30000"]
 COUNT = ("FT.SEARCH", "i", "*", "LIMIT", 0, 0)
@@ -133,7 +133,7 @@ def test_permissions_and_the_drop_of_documents(nodes):
 
 
 @pytest.mark.extended
-def test_clients_and_the_bus_may_use_tls(make_cluster, certificates):  # noqa: F811
+def test_clients_and_the_bus_may_use_tls(make_cluster, certificates):
     cluster = make_cluster(SETTINGS)
     gateway, *_ = start(cluster, 1, lambda: settings(certificates, next(cluster.ports), tls_cluster="yes"))
     port = int(gateway.call("CONFIG", "GET", "tls-port")[1])

@@ -5,15 +5,15 @@ import os
 import subprocess
 
 import pytest
-from cluster import REPOSITORY, eventually
-from transfer import addr
+from support.cluster import REPOSITORY, eventually
+from support.transfer import addr
 
 PYTHON = REPOSITORY / ".tools/search-libraries/bin/python"
 EXAMPLE = "examples/agent/refund.py"
 QUESTION = "Refund 40 EUR? (yes/no)"
 RESULT = ["assessed approved paid", "checkpoints: 5"]
 
-pytestmark = [pytest.mark.slow_elections, pytest.mark.skipif(not PYTHON.exists(), reason="no LangGraph: tests/install-tools search-libraries")]
+pytestmark = [pytest.mark.slow_elections, pytest.mark.skipif(not PYTHON.exists(), reason="no LangGraph: tools/install-tools search-libraries")]
 
 
 class Program:

@@ -1,11 +1,10 @@
 """Indexes during the procedures of an operator: joining a region, swapping databases, undoing a deletion, and a restart."""
 
 import pytest
-from cluster import eventually
 from searching import CREATE, counter, endless_query, found, key, reset, shared_cluster, wait_running
-from test_active_regions import region  # noqa: F401
-from test_health import http
-from transfer import addr, quorate
+from support.cluster import eventually
+from support.endpoints import http
+from support.transfer import addr, quorate
 
 pytestmark = pytest.mark.slow_elections
 
@@ -16,7 +15,7 @@ def node(tmp_path_factory):
         yield cluster.nodes[0]
 
 
-def test_a_joining_region_rebuilds_an_equal_index_and_names_the_others(region):  # noqa: F811
+def test_a_joining_region_rebuilds_an_equal_index_and_names_the_others(region):
     east, west = region("east"), region("west")
     reset(east, range(5), *(f"field{n}" for n in range(1200)))
     reset(west)

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
-from cluster import SLOW_ELECTIONS, Cluster
-from resp_client import ErrorReply, as_map
+from support.cluster import SLOW_ELECTIONS, Cluster
+from support.resp_client import ErrorReply, as_map
 
 CREATE = ["FT.CREATE", "docs", "PREFIX", 1, "d:", "SCHEMA", "color", "TAG", "n", "NUMERIC"]
 RED = ["FT.SEARCH", "docs", "@color:{red}", "NOCONTENT", "TIMEOUT", 0]

@@ -5,8 +5,8 @@ import shutil
 import struct
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply, as_map
+from support.cluster import eventually
+from support.resp_client import ErrorReply, as_map
 
 COUNT = 4000
 DIMENSIONS = 4

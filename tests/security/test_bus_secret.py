@@ -10,8 +10,8 @@ import time
 import urllib.request
 
 import pytest
-from cluster import BUS_OFFSET, HTTP_OFFSET, PATIENCE, eventually
-from load import Load
+from support.cluster import BUS_OFFSET, HTTP_OFFSET, PATIENCE, eventually
+from support.load import Load
 
 
 def ends(node, timeout=PATIENCE):

@@ -10,8 +10,8 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from cluster import HTTP_OFFSET, SLOW_ELECTIONS, Cluster, binary, eventually
-from resp_client import Connection
+from support.cluster import HTTP_OFFSET, SLOW_ELECTIONS, Cluster, binary, eventually
+from support.resp_client import Connection
 
 pytestmark = pytest.mark.slow_elections
 

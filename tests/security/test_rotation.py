@@ -10,8 +10,8 @@ import urllib.request
 from contextlib import contextmanager
 
 import pytest
-from cluster import HTTP_OFFSET, LOGS, REPOSITORY, binary, eventually
-from load import Load
+from support.cluster import HTTP_OFFSET, LOGS, REPOSITORY, binary, eventually
+from support.load import Load
 
 pytestmark = pytest.mark.slow_elections
 

@@ -10,60 +10,10 @@ import urllib.request
 
 import pytest
 import redis
-from cluster import Node, binary, eventually, free_ports
+from support.cluster import binary, eventually, free_ports
+from support.tls import client, make, port_of, settings
 
 pytestmark = pytest.mark.slow_elections
-
-
-@pytest.fixture
-def certificates(tmp_path):
-    folder = tmp_path / "tls"
-    make(folder, "init", "localhost")
-    make(folder, "user", "app")
-    return folder
-
-
-def make(folder, what, *names):
-    subprocess.run([binary(), "tls", what, "--dir", folder, *names], check=True, stdout=subprocess.DEVNULL)
-
-
-def settings(folder, port, **more):
-    given = {
-        "tls-port": port,
-        "tls-cert-file": folder / "localhost.crt",
-        "tls-key-file": folder / "localhost.key",
-        "tls-ca-cert-file": folder / "ca.crt",
-        "tls-auth-clients": "optional",
-        **{name.replace("_", "-"): value for name, value in more.items()},
-    }
-    return [word for name, value in given.items() for word in ("--set", f"{name}={value}")]
-
-
-def client(folder, port, user=None, **more):
-    shown = {"ssl_certfile": folder / f"{user}.crt", "ssl_keyfile": folder / f"{user}.key"} if user else {}
-    return redis.Redis(
-        host="localhost", port=port, ssl=True, ssl_ca_certs=str(folder / "ca.crt"), **shown, **more
-    )
-
-
-class TlsOnlyNode(Node):
-    """A node with `port 0`. Its `port` is the TLS port, which HTTP follows."""
-
-    def launch(self):
-        line = [binary(), "server", "--found", "--data-dir", self.folder, "--set", "port=0", *self.args]
-        with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen(line, stdout=log, stderr=log)
-        return self
-
-
-def tls_only(cluster, folder, **more):
-    port = port_of(cluster)
-    cluster.nodes.append(TlsOnlyNode(1, "127.0.0.1", port, cluster.folder / "tls-only", settings(folder, port, **more)))
-    return cluster.nodes[-1].launch()
-
-
-def port_of(cluster):
-    return next(cluster.ports)
 
 
 def test_clients_encrypt_beside_those_that_do_not(make_cluster, certificates):

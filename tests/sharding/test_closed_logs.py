@@ -3,12 +3,12 @@
 import shutil
 
 import pytest
-from backups import run, ship, warnings
-from cluster import eventually
-from load import Load
-from resp_client import ErrorReply, as_map
+from support.backups import run, ship, warnings
+from support.cluster import eventually
+from support.load import Load
+from support.resp_client import ErrorReply, as_map
+from support.two_regions import confirmed, order
 from test_cores import move
-from two_regions import confirmed, order
 
 pytestmark = pytest.mark.slow_elections
 SEPARATE = ["shards=3", "shard-logs=separate", "write-timeout=3000"]

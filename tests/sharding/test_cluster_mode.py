@@ -3,48 +3,16 @@
 import subprocess
 
 import pytest
-from cluster import SLOW_ELECTIONS, Cluster, binary, eventually
-from resp_client import ErrorReply, as_map
-from test_proxy import start_proxy  # noqa: F401
+from support.cluster import SLOW_ELECTIONS, Cluster, binary, eventually
+from support.resp_client import ErrorReply, as_map
+from support.shards import KEYS, call_whole, wait_for_primaries
 
-KEYS = sorted(f"key:{n}".encode() for n in range(300))
 LIBRARY = "#!lua name=lib\nredis.register_function('one', function() return 1 end)"
 LAYOUTS = {
     "shared": (3, 3, ["shards=4", "shard-logs=shared"]),
     "separate": (3, 2, ["shards=2", "shard-logs=separate"]),
     "groups": (5, 5, ["shards=10", "shard-logs=shared", "shard-placement=spread", "shard-groups=2"]),
 }
-
-
-def call_whole(node, *line):
-    """One command on a connection that sees the whole database."""
-    with node.connect() as c:
-        c.call("QUORATE", "REDIRECT", "OFF")
-        return c.call(*line)
-
-
-def wait_for_primaries(cluster, count, shards=None):
-    """Until all nodes name the same primaries and redirect to them. Returns the primaries."""
-
-    def owner_of(node, slots, key):
-        slot = node.call("CLUSTER", "KEYSLOT", key)
-        return next(row[2][1] for row in slots if row[0] <= slot <= row[1])
-
-    def redirects_all(node, slots):
-        with node.connect() as c:
-            replies = c.pipeline([("EXISTS", key) for key in KEYS[:30]])
-        targets = [int(str(reply).rpartition(":")[2]) if str(reply).startswith("MOVED") else node.port for reply in replies]
-        return targets == [owner_of(node, slots, key) for key in KEYS[:30]]
-
-    def settled():
-        slots, *others = (node.call("CLUSTER", "SLOTS") for node in cluster.running)
-        primaries = [node for node in cluster.running if node.port in {row[2][1] for row in slots}]
-        states = [node.info("replication") for node in cluster.running]
-        is_balanced = all(state["quorate_slots_to_move"] == "0" and shards in (None, int(state["quorate_shards"])) for state in states)
-        is_agreed = all(other == slots for other in others) and len(primaries) == count == len({row[2][1] for row in slots})
-        return is_balanced and is_agreed and all(redirects_all(node, slots) for node in cluster.running) and primaries
-
-    return eventually(settled, f"{count} primaries", timeout=120, interval=0.2)
 
 
 @pytest.fixture(scope="module", params=["shared", "separate", pytest.param("groups", marks=pytest.mark.extended)])
@@ -207,7 +175,7 @@ def test_readonly_has_no_effect_on_a_primary(filled):
         assert served == (own_keys(node) if node in filled.primaries else KEYS)
 
 
-def test_the_proxy_and_the_subcommands_see_the_whole_database(filled, tmp_path_factory, start_proxy):  # noqa: F811
+def test_the_proxy_and_the_subcommands_see_the_whole_database(filled, tmp_path_factory, start_proxy):
     node = filled.primaries[0]
     with start_proxy(node.port).wait_fit(filled.nodes).connect() as c:
         for _ in range(2):

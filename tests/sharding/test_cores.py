@@ -10,9 +10,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from cluster import LOGS, eventually
-from resp_client import encode
-from test_tls import certificates, client, port_of, settings  # noqa: F401
+from support.cluster import LOGS, eventually
+from support.resp_client import encode
+from support.tls import client, port_of, settings
 
 
 def threads(node):
@@ -109,7 +109,7 @@ def test_who_does_not_read_is_closed_at_its_limit_and_by_kill(restless):
 
 
 @pytest.mark.shared_log
-def test_encrypted_clients_move(restless, make_cluster, certificates):  # noqa: F811
+def test_encrypted_clients_move(restless, make_cluster, certificates):
     port = port_of(make_cluster())
     node = restless(*settings(certificates, port))
     with client(certificates, port) as encrypted:

@@ -8,31 +8,16 @@ import threading
 
 import pytest
 import redis
-from backups import ship
-from cluster import eventually
-from load import Load
-from resp_client import ErrorReply, as_map
-from test_backup import quorate
-from test_health import http
-from test_repair import fill, restart_as_recovering_voter
+from support.backups import ship
+from support.cluster import eventually
+from support.command_line import quorate
+from support.endpoints import http
+from support.load import Load
+from support.repair import fill, restart_as_recovering_voter
+from support.resp_client import ErrorReply, as_map
+from support.shards import groups, rows, wait_groups
 
 KEYS = [f"key:{n}" for n in range(300)]
-
-
-def rows(node):
-    return [as_map(shard) for shard in node.ask("QUORATE", "SHARDS")]
-
-
-def groups(node):
-    return {row["log"]: row["nodes"] for row in rows(node)}
-
-
-def wait_groups(node, count):
-    def is_placed():
-        hosted = collections.Counter(sum(groups(node).values(), []))
-        return sorted(groups(node)) == list(range(1, count + 1)) and list(hosted.values()) == [1] * 3 * count
-
-    eventually(lambda: is_placed() and node.status()["slots-to-move"] == 0, f"there are {count} groups without a common node", timeout=90)
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ import time
 
 import pytest
 import redis
-from cluster import REPOSITORY, eventually
-from load import Load
-from resp_client import ErrorReply, as_map
+from support.cluster import REPOSITORY, eventually
+from support.load import Load
+from support.resp_client import ErrorReply, as_map
 
 pytestmark = [pytest.mark.slow_elections, pytest.mark.separate_logs]
 

@@ -3,8 +3,8 @@
 import itertools
 
 import pytest
-from cluster import Cluster, eventually
-from resp_client import ErrorReply, as_map
+from support.cluster import Cluster, eventually
+from support.resp_client import ErrorReply, as_map
 
 # More than a node may fetch from another, so a command fails if it tries.
 HUGE = 260 << 20

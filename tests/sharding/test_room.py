@@ -5,9 +5,9 @@ import itertools
 import time
 
 import pytest
-from backups import warnings
-from cluster import eventually
-from resp_client import ErrorReply, as_map
+from support.backups import warnings
+from support.cluster import eventually
+from support.resp_client import ErrorReply, as_map
 
 pytestmark = pytest.mark.slow_elections
 GROUPS = ["shard-placement=spread", "shard-groups=2", "shards=2", "write-timeout=30000"]

@@ -1,7 +1,7 @@
 """A script that needs another log is rolled back and runs again."""
 
 import pytest
-from cluster import eventually
+from support.cluster import eventually
 from test_moving import settle
 
 pytestmark = pytest.mark.slow_elections

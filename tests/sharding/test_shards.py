@@ -9,20 +9,16 @@ import time
 import urllib.request
 
 import pytest
-import variety
-from cluster import binary, eventually
-from load import Load
-from resp_client import ErrorReply
+from support import variety
+from support.cluster import binary, eventually
+from support.load import Load
+from support.resp_client import ErrorReply
+from support.shards import grow, shards
 
 # test_shared_log.py covers the other layout.
 pytestmark = pytest.mark.separate_logs
 
 KEYS = [f"account{n}" for n in range(8)]
-
-
-def shards(node):
-    rows = node.call("QUORATE", "SHARDS")
-    return [dict(zip(row[::2], row[1::2], strict=True)) for row in rows]
 
 
 def page(node, name):
@@ -155,12 +151,6 @@ def test_a_shard_that_nobody_writes_to_keeps_no_log_of_others(make_cluster):
     node.restart()
     with node.connect(timeout=30) as connection:
         assert connection.call("STRLEN", "one") == 100_000
-
-
-def grow(node, count):
-    assert node.call("QUORATE", "SHARDS", count) == "OK"
-    eventually(lambda: node.status()["slots-to-move"] == 0, "all shards have their slots", timeout=120)
-    assert len(shards(node)) == count
 
 
 def blocked(node):

@@ -4,9 +4,10 @@ import threading
 
 import pytest
 import redis
-from cluster import eventually
-from resp_client import ErrorReply, as_map
-from test_backup import backup, quorate
+from support.backups import backup
+from support.cluster import eventually
+from support.command_line import quorate
+from support.resp_client import ErrorReply, as_map
 from test_moving import ask, fill, keys, settle
 
 pytestmark = pytest.mark.slow_elections

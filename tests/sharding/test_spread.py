@@ -7,10 +7,11 @@ import subprocess
 
 import pytest
 import redis
-from cluster import Cluster, binary, eventually
-from load import Load
-from resp_client import ErrorReply, as_map
-from test_backup import backup, quorate
+from support.backups import backup
+from support.cluster import Cluster, binary, eventually
+from support.command_line import quorate
+from support.load import Load
+from support.resp_client import ErrorReply, as_map
 
 SETTINGS = ["shards=5", "shard-placement=spread", "write-timeout=30000"]
 

@@ -4,7 +4,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from cluster import REPOSITORY, binary
+from support.cluster import REPOSITORY, binary
 
 
 @pytest.mark.parametrize("choice", [[], ["-p", "quorate"]])

@@ -8,8 +8,8 @@ import subprocess
 import time
 
 import pytest
-from cluster import binary, eventually
-from resp_client import Connection
+from support.cluster import binary, eventually
+from support.resp_client import Connection
 
 KINDS = {"kill", "kill-all", "stop", "restart", "transfer", "partition", "one-way", "slow"}
 DISK_KINDS = {"power-loss", "disk-full", "damage", "damage-several"}
@@ -114,7 +114,7 @@ def test_writes_that_vanish_are_noticed(tmp_path):
     shutil.rmtree(folder)
 
 
-@pytest.mark.skipif(not shutil.which("redis-server"), reason="no redis-server: run tests/install-tools")
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="no redis-server: run tools/install-tools")
 @pytest.mark.extended
 def test_redis_with_sentinel_loses_acknowledged_writes_in_partitions(tmp_path, figures):
     """The attack is one: a primary that is cut off acknowledges what its successor never gets."""

@@ -7,8 +7,8 @@ import signal
 import subprocess
 import time
 
-import network
 import pytest
+from support import network
 from test_torture import broken, result, torture
 
 NAMESPACES = ["--network", "namespaces"]

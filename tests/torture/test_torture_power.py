@@ -8,7 +8,7 @@ import subprocess
 import time
 
 import pytest
-from cluster import binary, eventually
+from support.cluster import binary, eventually
 from test_torture import broken, result, torture, verdicts
 
 NOBODY = 65534

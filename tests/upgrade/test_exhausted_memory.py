@@ -3,7 +3,7 @@
 import signal
 
 import pytest
-from cluster import binary, eventually
+from support.cluster import binary, eventually
 from test_rolling_upgrade import released, released_level  # noqa: F401
 
 

@@ -1,7 +1,7 @@
 """JSON, filters and search appear when the cluster version is raised, and the users of a released version follow their rules for them."""
 
-from cluster import binary, eventually
-from resp_client import as_map
+from support.cluster import binary, eventually
+from support.resp_client import as_map
 from test_released_patterns import GOLDEN, SETTINGS, restore, unpack
 
 

@@ -6,8 +6,8 @@ The folders are those of a released version, with one number raised and all chec
 import struct
 
 import pytest
-from cluster import PATIENCE
 from golden_archive import extract
+from support.cluster import PATIENCE
 from test_released_folders import GOLDEN, HOSTS, PORT
 
 TABLE = []

@@ -6,10 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import eventually, is_free
-from fatal_requests import FATAL, crash_loop
 from golden_archive import extract
-from injection import require_bug
+from support.cluster import eventually, is_free
+from support.fatal_requests import FATAL, crash_loop
+from support.injection import require_bug
 
 GOLDEN = Path(__file__).parent.parent / "golden"
 sys.path.insert(0, str(GOLDEN))

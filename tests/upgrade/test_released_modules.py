@@ -1,8 +1,8 @@
 """Documents, filters, indexes, lost writes and backup chains of a release continue in this version. golden/make_modules.py made the archives."""
 
 import pytest
-from backups import run
-from cluster import binary
+from support.backups import run
+from support.cluster import binary
 from test_released_regions import start_regions
 
 from test_released_patterns import SETTINGS, each_archive, restore, start, unpack  # isort: skip (it extends the path)

@@ -9,9 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import binary, eventually, is_free
 from golden_archive import extract
-from resp_client import as_map
+from support.cluster import binary, eventually, is_free
+from support.resp_client import as_map
 
 GOLDEN = Path(__file__).parent.parent / "golden"
 sys.path.insert(0, str(GOLDEN))

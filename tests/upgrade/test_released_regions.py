@@ -3,14 +3,14 @@
 import itertools
 
 import pytest
-from backups import run, warnings
-from cluster import binary, eventually, is_free
-from resp_client import as_map, encode
-from test_active_regions import group, refused
-from test_group_histories import assert_both_histories_survive
-from test_group_runbooks import assert_connected
+from support.active_regions import group, refused
+from support.backups import run, warnings
+from support.cluster import binary, eventually, is_free
+from support.group_histories import assert_both_histories_survive
+from support.group_runbooks import assert_connected
+from support.resp_client import as_map, encode
+from support.two_regions import confirmed, order, regions
 from test_rolling_upgrade import released, released_level  # noqa: F401
-from two_regions import confirmed, order, regions
 
 from test_released_patterns import PORT, SETTINGS, assert_intact, each_archive, restore, resume, start, unpack  # isort: skip (it extends the path)
 

@@ -17,10 +17,10 @@ import sys
 import time
 
 import pytest
-from cluster import ENVIRONMENT, NO_FAILOVER, REPOSITORY, Cluster, eventually
-from load import Load
-from resp_client import ErrorReply, as_map
-from variety import contents, send
+from support.cluster import ENVIRONMENT, NO_FAILOVER, REPOSITORY, Cluster, eventually
+from support.load import Load
+from support.resp_client import ErrorReply, as_map
+from support.variety import contents, send
 from workers import Workers
 
 sys.path.insert(0, str(REPOSITORY / "tests" / "golden"))

@@ -3,9 +3,9 @@
 import os
 
 import pytest
-from cluster import eventually
-from resp_client import ErrorReply, encode
-from transfer import addr, quorate, send
+from support.cluster import eventually
+from support.resp_client import ErrorReply, encode
+from support.transfer import addr, quorate, send
 
 
 @pytest.fixture

@@ -5,8 +5,8 @@ import itertools
 import threading
 import time
 
-from cluster import eventually
-from resp_client import ErrorReply, as_map
+from support.cluster import eventually
+from support.resp_client import ErrorReply, as_map
 
 HELD_MS = 600_000
 # Replies after which the client sends the same command again. ONCE makes that safe whether or not it was executed.

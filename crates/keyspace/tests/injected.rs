@@ -1,4 +1,4 @@
-//! Bugs that are injected one at a time, and the tests that catch them. `tests/injected_bugs.py` lists them.
+//! Bugs that are injected one at a time, and the tests that catch them. `tools/injected_bugs.py` lists them.
 //!
 //! Run them with `make unit-extended FILTER=injected::`.
 

@@ -11,7 +11,7 @@
 //! it waits for its reads before it submits a write. A reply that the session produces itself is queued in
 //! the same lane.
 //!
-//! A module imports only from its own row and the rows below it, which `tests/layers.py` checks.
+//! A module imports only from its own row and the rows below it, which `tools/layers.py` checks.
 //!
 //! | modules | contents |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Validates the checkers with bugs that are injected one at a time. `tests/injected_bugs.py` lists them.
+//! Validates the checkers with bugs that are injected one at a time. `tools/injected_bugs.py` lists them.
 //!
 //! Each scenario is a minimal trigger for one bug. It runs with the bug until a checker catches it, for a few
 //! seeds at most. The same seeds must pass without the bug. `make test` runs only the seed that catches the

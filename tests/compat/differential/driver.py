@@ -12,8 +12,8 @@ HERE = pathlib.Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
 sys.path.insert(0, str(HERE.parent.parent))
 
-from cluster import example, free_ports  # noqa: E402
 from resp import Raw, encode  # noqa: E402
+from support.cluster import example, free_ports  # noqa: E402
 
 from differential.words import Words  # noqa: E402
 

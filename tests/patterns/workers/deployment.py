@@ -11,8 +11,8 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from cluster import PATIENCE, Node, eventually
-from resp_client import as_map
+from support.cluster import PATIENCE, Node, eventually
+from support.resp_client import as_map
 
 MODULES = {"sync": "sync_app", "asyncio": "asyncio_app", "node": "node_app.mjs"}
 CLIENTS = list(MODULES)

@@ -3,8 +3,8 @@
 import contextlib
 
 import pytest
-from cluster import Cluster
 from deployment import CLIENTS, Deployment
+from support.cluster import Cluster
 
 
 @pytest.mark.extended

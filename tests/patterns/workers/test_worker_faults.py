@@ -14,9 +14,9 @@ import random
 import time
 
 import pytest
-from bus_relay import BusRelay
-from cluster import PATIENCE, eventually
 from deployment import CLIENTS, Deployment
+from support.bus_relay import BusRelay
+from support.cluster import PATIENCE, eventually
 
 SEED = int(os.environ.get("QUORATE_WORKERS_SEED", 1))
 JOBS, BATCH = 5000, 250

@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 import pytest
-from test_examples import blocks
+from support.guides import blocks
 
 WORKERS, MIGRATING = "workers", "migrating-from-celery-and-bullmq"
 SUFFIXES = {"python": "py", "js": "mjs"}

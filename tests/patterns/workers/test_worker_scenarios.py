@@ -12,10 +12,10 @@ import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
-import test_tls
-from cluster import PATIENCE, Cluster, eventually
 from deployment import CLIENTS, ClientError, Deployment, is_running
-from lossy_relay import LossyRelay
+from support import tls
+from support.cluster import PATIENCE, Cluster, eventually
+from support.lossy_relay import LossyRelay
 
 # Longer than any test, in seconds.
 LONG = 1800
@@ -484,11 +484,11 @@ def test_a_child_process_ends_with_its_job_and_with_its_parent(app):
 def encrypted(tmp_path_factory):
     """Three nodes, the TLS port of the last, and the file of the certificate authority."""
     directory = tmp_path_factory.mktemp("encrypted")
-    test_tls.make(directory / "tls", "init", "localhost")
+    tls.make(directory / "tls", "init", "localhost")
     with Cluster(directory) as cluster:
         for _ in range(3):
             port = next(cluster.ports)
-            cluster.add(*test_tls.settings(directory / "tls", port, cluster_announce_hostname="localhost")).wait_answers()
+            cluster.add(*tls.settings(directory / "tls", port, cluster_announce_hostname="localhost")).wait_answers()
         cluster.wait_voters(3)
         cluster.leader().call("ACL", "SETUSER", "app", "on", ">p@ss", "~*", "+@all")
         yield cluster, port, directory / "tls" / "ca.crt"

@@ -1,4 +1,4 @@
-"""A pytest plugin. It appends the CPU time of each test, its nodes and its other processes to $QUORATE_CPU_LOG: see budget.py."""
+"""A pytest plugin. It appends the CPU time of each test, its nodes and its other processes to $QUORATE_CPU_LOG: see tools/budget.py."""
 
 import os
 from collections.abc import Generator

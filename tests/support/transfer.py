@@ -1,16 +1,18 @@
 """For tests of coming from Redis and going back: real servers, random data, a busy application, and the tools as processes."""
 
+import contextlib
 import random
 import subprocess
 import threading
 import time
 
 import pytest
-from cluster import REPOSITORY, binary, eventually, free_ports
-from resp_client import Connection, ErrorReply
+
+from support.cluster import REPOSITORY, binary, eventually, free_ports
+from support.resp_client import Connection, ErrorReply
 
 LIBRARY = "#!lua name=lib\nredis.register_function('answer', function() return 42 end)"
-# Those of tests/install-tools, by their folders. "system" is the one on the PATH.
+# Those of tools/install-tools, by their folders. "system" is the one on the PATH.
 WITH_FIELD_DEADLINES = ("redis", "valkey")
 
 
@@ -51,7 +53,7 @@ class Redis(Process):
     def __init__(self, folder, kind, lines):
         program = "redis-server" if kind == "system" else REPOSITORY / ".tools" / kind / "bin" / "redis-server"
         if kind != "system" and not program.exists():
-            pytest.skip(f"{program} is not installed: tests/install-tools does that where there is micromamba")
+            pytest.skip(f"{program} is not installed: tools/install-tools does that where there is micromamba")
         self.address = ("127.0.0.1", next(free_ports()))
         is_sentinel = any(line.startswith("sentinel") for line in lines)
         usual = [] if is_sentinel else ['save ""', "repl-diskless-sync-delay 0", "repl-backlog-size 64mb", "enable-debug-command local"]
@@ -215,3 +217,16 @@ class Application(threading.Thread):
                         time.sleep(max(0, self.began + self.sent / self.rate - time.monotonic()))
             except OSError:
                 time.sleep(0.02)
+
+
+@pytest.fixture
+def beside(tmp_path):
+    with contextlib.closing(Beside(tmp_path)) as processes:
+        yield processes
+
+
+def arrives(source, target):
+    """Waits until what was written so far is there, in all shards."""
+    keys, mark = [f"mark{n}" for n in range(16)], str(time.time()).encode()
+    eventually(lambda: source.call("MSET", *[word for key in keys for word in (key, mark)]), "the source takes writes")
+    eventually(lambda: target.call("MGET", *keys) == [mark] * len(keys), "all has arrived", 120)

@@ -63,7 +63,7 @@ def violations(crate: str) -> list[str]:
             continue
         name = path.relative_to(CRATES)
         if parts[0] not in layer:
-            found.append(f"{name}: `{parts[0]}` has no layer in tests/layers.py")
+            found.append(f"{name}: `{parts[0]}` has no layer in tools/layers.py")
             continue
         found += [f"{name}: imports `{other}`, which is above it" for other in sorted(imports(path)) if layer.get(other, 0) > layer[parts[0]]]
     return found

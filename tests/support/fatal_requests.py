@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster import Cluster, Node, binary, eventually
+from support.cluster import Cluster, Node, binary, eventually
 
 # With the bug EntryCrashesProcess and its relatives: a value that is fatal in a command, and an argument that is fatal in a job or
 # in a blocked command that is being served.

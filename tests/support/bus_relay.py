@@ -5,7 +5,7 @@ import contextlib
 import threading
 from functools import partial
 
-from cluster import BUS_OFFSET, Cluster, Node
+from support.cluster import BUS_OFFSET, Cluster, Node
 
 
 async def read_hello(reader: asyncio.StreamReader) -> tuple[bytes, int]:

@@ -1,7 +1,7 @@
 """Two regions of real nodes. The `east` nodes come first."""
 
-from cluster import Cluster, Node, eventually
-from resp_client import as_map
+from support.cluster import Cluster, Node, eventually
+from support.resp_client import as_map
 
 
 def start_regions(cluster: Cluster, count: int, *options: str) -> tuple[list[Node], list[Node]]:

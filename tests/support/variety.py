@@ -8,12 +8,13 @@ import pkgutil
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parent / "compat"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "compat"))
 
 import differential  # noqa: E402
 from differential.driver import CONTENTS, OTHERS, family, raw  # noqa: E402
 from differential.words import Words  # noqa: E402
-from resp_client import ErrorReply  # noqa: E402
+
+from support.resp_client import ErrorReply  # noqa: E402
 
 FAMILIES = sorted({m.name for m in pkgutil.iter_modules(differential.__path__)} - {"driver", "events", "run", "words"})
 SLOW = "hyperloglog"  # some ten milliseconds for each command, without optimisation

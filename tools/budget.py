@@ -39,7 +39,7 @@ def table(title: str, measured: Costs, recorded: Costs, total: str) -> str:
 
 
 def read_tests(log: Path) -> tuple[Costs, list[str]]:
-    """The costs of all tests, and the names of the failed ones. cpu_time.py and timed-test write the lines: TICKS STATUS NAME."""
+    """The costs of all tests, and the names of the failed ones. tests/support/cpu_time.py and timed-test write the lines: TICKS STATUS NAME."""
     seconds: dict[str, float] = defaultdict(float)
     failed = []
     for line in log.read_text(encoding="utf-8").splitlines():

@@ -20,10 +20,10 @@ import subprocess
 import time
 from pathlib import Path
 
-from resp_client import Connection, ErrorReply, as_map
+from support.resp_client import Connection, ErrorReply, as_map
 
-REPOSITORY = Path(__file__).resolve().parent.parent
-# Where tests/install-tools puts programs, and where those of root are.
+REPOSITORY = Path(__file__).resolve().parents[2]
+# Where tools/install-tools puts programs, and where those of root are.
 os.environ["PATH"] = f"{REPOSITORY}/.tools/bin:{os.environ['PATH']}:/usr/sbin:/sbin"
 # Some tests hold about 1,000 sockets, and the usual soft limit is 1,024 open files.
 OPEN_FILES_SOFT, OPEN_FILES_HARD = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -204,7 +204,7 @@ class Node:
 
     def open_socket(self, timeout=10.0):
         if self.namespace:
-            from network import socket_in
+            from support.network import socket_in
 
             return socket_in(self.namespace, self.address, timeout)
         return socket.create_connection(self.address, timeout=timeout)

@@ -10,7 +10,7 @@ import threading
 import time
 from typing import NamedTuple
 
-from resp_client import encode
+from support.resp_client import encode
 
 RECONNECT_PAUSE = 0.05
 # Errors by which the server promises that the write did not and will not happen. LOADING: the node has just started.

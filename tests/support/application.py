@@ -5,13 +5,13 @@ import shutil
 import subprocess
 import sys
 
-from cluster import REPOSITORY
+from support.cluster import REPOSITORY
 
 
 class Application:
     def __init__(self, directory):
         self.directory, self.processes = directory, []
-        # Neither installer uses a registry. redis-py and ioredis are those that tests/install-tools has installed.
+        # Neither installer uses a registry. redis-py and ioredis are those that tools/install-tools has installed.
         pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-index", "--no-deps", "--no-build-isolation", "--target", directory / "site"]
         subprocess.run([*pip, REPOSITORY / "clients" / "python"], check=True, capture_output=True)
         (directory / "package.json").write_text("{}")

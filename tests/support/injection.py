@@ -1,7 +1,8 @@
 """Support for tests that inject a bug into a node."""
 
 import pytest
-from cluster import Node
+
+from support.cluster import Node
 
 
 def require_bug(node: Node) -> None:
