@@ -21,6 +21,8 @@ MUTATING = re.compile(
     r"next|take|set|swap|store|insert|remove|clear|drain|extend|retain|truncate|flush|write|write_all|spawn\w*|abort|"
     r"(?:push|pop|fetch|notify|get_or)(?:_\w+)?|(?:try_)?(?:send|recv)|\w+_mut"
 )
+# Methods of the standard library that only read, although a function of the workspace with the same name mutates.
+READING = {"back"}
 
 
 def code_of(source: str) -> str:
@@ -43,7 +45,7 @@ def findings(sources: dict[str, str]) -> list[str]:
     codes = {name: code_of(source) for name, source in sources.items()}
     methods = [found for code in codes.values() for found in METHOD.findall(code)]
     # A name counts if every function of that name takes `&mut self`.
-    mutating = {name for name, receiver in methods if receiver} - {name for name, receiver in methods if not receiver}
+    mutating = {name for name, receiver in methods if receiver} - {name for name, receiver in methods if not receiver} - READING
     messages = []
     for name, code in codes.items():
         for line, arguments in invocations(code):
