@@ -64,8 +64,9 @@ def check_the_check() -> None:
 
 def main() -> int:
     check_the_check()
-    listed = subprocess.run(["git", "ls-files", "crates/*.rs"], cwd=ROOT, check=True, capture_output=True, text=True)
-    messages = findings({name: (ROOT / name).read_text() for name in listed.stdout.splitlines()})
+    command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "crates/*.rs"]
+    listed = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True)
+    messages = findings({name: (ROOT / name).read_text() for name in listed.stdout.splitlines() if (ROOT / name).exists()})
     for message in messages:
         print(message)
     return int(bool(messages))
