@@ -22,7 +22,7 @@ MUTATING = re.compile(
     r"(?:push|pop|fetch|notify|get_or)(?:_\w+)?|(?:try_)?(?:send|recv)|\w+_mut"
 )
 # Methods of the standard library that only read, although a function of the workspace with the same name mutates.
-READING = {"back"}
+READING = {"back", "front"}
 
 
 def code_of(source: str) -> str:
