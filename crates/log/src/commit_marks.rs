@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut};
 use quorate_env::{Disk, Instant, Op};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use crate::entry::{IndexTerm, SHARDS_MAX, ShardId};
 use crate::scan::read_full;
@@ -69,9 +69,11 @@ pub(crate) fn write_op(watermark: &Arc<Path>, shards: &BTreeMap<ShardId, Shard>)
 pub fn stored_commits(disk: &dyn Disk, dir: &Path) -> io::Result<BTreeMap<ShardId, IndexTerm>> {
     let path = Watermark::path(dir);
     let len = disk.len(&path)?.unwrap_or(0).saturating_sub(MARKS_AT) as usize;
-    if len == 0 || is_injected(Bug::CommitIndexForgotten) {
+    inject!(CommitIndexForgotten => return Ok(BTreeMap::new()));
+    if len == 0 {
         return Ok(BTreeMap::new());
     }
+
     let bytes = read_full(disk, &path, MARKS_AT, len.min(2 * SHARDS_MAX * MARK_BYTES))?;
     // A shorter list leaves older marks behind it, so the first mark of a shard counts.
     Ok(bytes.as_chunks::<MARK_BYTES>().0.iter().rev().filter_map(|mark| decode(mark)).collect())
@@ -103,8 +105,13 @@ fn encode(shard: ShardId, (index, term): IndexTerm) -> [u8; MARK_BYTES] {
 
 fn decode(mark: &[u8]) -> Option<(ShardId, IndexTerm)> {
     let (mut fields, checksum) = mark.split_at(MARK_BYTES - 4);
-    let is_intact = checksum == crc32c::crc32c(fields).to_le_bytes();
-    is_intact.then(|| (ShardId(fields.get_u32_le()), (fields.get_u64_le(), fields.get_u64_le())))
+    if checksum != crc32c::crc32c(fields).to_le_bytes() {
+        return None;
+    }
+    let shard = ShardId(fields.get_u32_le());
+    let index = fields.get_u64_le();
+    let term = fields.get_u64_le();
+    Some((shard, (index, term)))
 }
 
 #[cfg(test)]

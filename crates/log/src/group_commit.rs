@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use quorate_env::{Completion, Op};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use crate::entry::ShardId;
 use crate::options::Durability;
@@ -40,6 +40,13 @@ pub(crate) struct Group {
     /// A group with a control operation accepts nothing further.
     pub(crate) control: Option<ControlOp>,
     pub(crate) completions: Vec<Completion>,
+}
+
+/// A segment whose file exists before its first record.
+#[derive(Clone, Copy)]
+pub(crate) struct PreparedSegment {
+    pub(crate) number: u64,
+    pub(crate) is_recycled: bool,
 }
 
 /// The start of a new segment.
@@ -90,8 +97,8 @@ pub(crate) struct SubmitContext {
     pub(crate) durable: u64,
     /// Whether the group is fsynced.
     pub(crate) sync: bool,
-    /// The number of the preallocated next segment, if it is durable, and whether its file is recycled.
-    pub(crate) prepared: Option<(u64, bool)>,
+    /// The preallocated next segment, if it is durable.
+    pub(crate) prepared: Option<PreparedSegment>,
     /// The contents of the `run` file after the group's control operation.
     pub(crate) run: Option<RunFile>,
     /// The operations of the control operation on the `votes` file.
@@ -131,6 +138,7 @@ impl Writer {
             built.ops.append(&mut context.vote_ops);
             self.replace_run(context, &mut built);
         }
+
         let mut headers = Buffers::for_records(&group.records);
         if let Some(roll) = group.roll.take() {
             self.roll(roll, context.prepared.take(), &mut headers, &mut built);
@@ -149,9 +157,10 @@ impl Writer {
             });
             self.unsynced = true;
         }
-        if context.sync && (group.sync || !is_injected(Bug::SkipFsync)) {
+        if needs_fsync(group, context) {
             self.sync(&mut built);
         }
+
         built.ops.extend(context.marks.take());
         self.advance_watermark(group, context.durable, &mut built);
         match group.control {
@@ -174,7 +183,10 @@ impl Writer {
             votes: group.voted_shards.unwrap_or(old.votes),
             ..old
         };
+        debug_assert!(new.durable <= new.written, "the watermark claims as durable only what is written");
+        debug_assert!(new.written >= old.written, "the watermark never moves back within a run");
         self.watermark = new;
+
         match &self.watermark_path {
             Some(path) if new != old => {
                 built.ops.push(new.write_op(path));
@@ -224,11 +236,17 @@ impl Writer {
 
     /// Switches to a new segment. The old one is fsynced first, because the new start record asserts that it
     /// is durable.
-    fn roll(&mut self, roll: Roll, prepared: Option<(u64, bool)>, out: &mut Buffers, built: &mut GroupOps) {
+    fn roll(
+        &mut self,
+        roll: Roll,
+        prepared: Option<PreparedSegment>,
+        out: &mut Buffers,
+        built: &mut GroupOps,
+    ) {
         self.sync(built);
         built.ops.push(Op::Close { path: self.segment.path.clone() });
         self.is_recycled = match prepared {
-            Some((number, is_recycled)) if number == roll.segment.id.number => is_recycled,
+            Some(prepared) if prepared.number == roll.segment.id.number => prepared.is_recycled,
             _ => {
                 built.ops.extend(create_ops(&self.dir, roll.segment.id, self.segment_bytes));
                 false
@@ -263,14 +281,20 @@ impl Writer {
         let len = self.segment.offset(self.end);
         built.ops.extend([Op::SetLen { path: path.clone(), len }, Op::Sync { path: path.clone() }]);
         built.ops.push(Op::Close { path });
-        if let Some((number, _)) = context.prepared.take() {
-            built.ops.push(Op::Remove { path: crate::segment::path_of(&self.dir, number) });
+        if let Some(prepared) = context.prepared.take() {
+            built.ops.push(Op::Remove { path: crate::segment::path_of(&self.dir, prepared.number) });
         }
         let number = self.segment.id.number;
         run.newest_segment = number;
         run.clean = Some(CleanEnd { segment: number, lsn: self.end, chain: self.chain });
         self.replace_run(context, built);
     }
+}
+
+/// Whether a group is fsynced before it completes.
+fn needs_fsync(group: &Group, context: &SubmitContext) -> bool {
+    inject!(SkipFsync => return context.sync && group.sync);
+    context.sync
 }
 
 /// The operations that create a segment and make it and its directory entry durable, before its first record.
@@ -284,7 +308,7 @@ pub(crate) fn create_ops(dir: &Path, id: SegmentId, segment_bytes: u64) -> Vec<O
     ]
 }
 
-/// Like `create_ops`, but recycles a spare file. A zero page after the header marks the segment as unused.
+/// The operations that turn a spare file into a segment. A zero page after the header marks it as unused.
 pub(crate) fn recycle_ops(dir: &Path, id: SegmentId, spare: PathBuf) -> Vec<Op> {
     let path: Arc<Path> = spare.as_path().into();
     let nothing = Bytes::from_static(&[0; SEGMENT_HEADER_BYTES as usize]);

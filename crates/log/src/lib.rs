@@ -21,7 +21,10 @@
 //! - `room`: the disk space that further appends may take.
 //! - `state`: all in-memory state, under one lock. LSNs are assigned here.
 //! - `read`: reading entries back from segments.
-//! - `scan`, `recover`: crash recovery and corruption detection.
+//! - `scan`: the valid records of one segment, and the evidence behind them.
+//! - `segment_chain`: which segment files form the log.
+//! - `log_scan`: where the log ends, and whether it is torn or corrupt there.
+//! - `recover`: crash recovery, and the loss suspicion that follows from it.
 //! - `repair`, `scrub`: in-place repair of a corrupt log, and verification of an open one.
 //! - `salvage`: the entries before and behind damage.
 //! - `generation`: closing all shards but shard 0.
@@ -32,6 +35,7 @@ mod entry;
 mod generation;
 pub(crate) mod group_commit;
 mod log;
+mod log_scan;
 mod options;
 mod read;
 mod record;
@@ -45,6 +49,7 @@ mod salvage;
 mod scan;
 mod scrub;
 mod segment;
+mod segment_chain;
 mod shard;
 mod state;
 mod votes;

@@ -6,18 +6,18 @@ pub enum Durability {
     /// An append completes after its fsync.
     Always,
     /// An append completes once it is written to the operating system. The owner calls
-    /// [`LogScan::sync_written`](crate::Log::sync_written) every second. Votes are always fsynced (R7).
+    /// [`Log::sync_written`](crate::Log::sync_written) every second. Votes are always fsynced (R7).
     EverySecond,
 }
 
-/// Options for [`LogScan::open`](crate::Log::open).
+/// Options for [`Log::open`](crate::Log::open).
 #[derive(Debug, Clone)]
 pub struct Options {
     /// The preallocated size of a segment. A larger entry gets a segment of its own.
     pub segment_bytes: u64,
     /// The size of the cache of recent entries. Unwritten entries stay cached even beyond this.
     pub cache_bytes: usize,
-    /// The initial fsync policy. See [`LogScan::set_durability`](crate::Log::set_durability).
+    /// The initial fsync policy. See [`Log::set_durability`](crate::Log::set_durability).
     pub durability: Durability,
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 use quorate_env::Disk;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use crate::entry::{Entry, ShardId};
 use crate::record::{HEADER_BYTES, Header, RecordType};
@@ -29,8 +29,14 @@ pub(crate) struct IncrementalRead {
     /// The number of on-disk entries read so far.
     done: usize,
     entries: Vec<Entry>,
-    /// The bytes read so far of a large entry. `crc` is the running checksum of its payload.
-    part: BytesMut,
+    large: PartialRecord,
+}
+
+/// What has been read so far of the record of a large entry.
+#[derive(Default)]
+struct PartialRecord {
+    bytes: BytesMut,
+    /// The running checksum of its payload.
     crc: u32,
 }
 
@@ -38,7 +44,7 @@ impl IncrementalRead {
     pub(crate) fn new(shard: ShardId, plan: ReadPlan) -> Self {
         let count = if plan.on_disk.is_empty() { 0 } else { plan.on_disk.len() + plan.cached.len() };
         let entries = Vec::with_capacity(count);
-        Self { shard, plan, done: 0, entries, part: BytesMut::new(), crc: 0 }
+        Self { shard, plan, done: 0, entries, large: PartialRecord::default() }
     }
 
     /// Whether the next step reads from the disk.
@@ -56,16 +62,10 @@ impl IncrementalRead {
             let segments = &self.plan.segments;
             let segment = &segments[segments.partition_point(|s| s.start <= first.location.lsn) - 1];
             if first.location.size() > STEP_BYTES as u64 {
-                let read = read_chunk(
-                    disk,
-                    self.shard,
-                    segment,
-                    first,
-                    &mut self.part,
-                    &mut self.crc,
-                    &mut self.entries,
-                );
-                self.done += usize::from(read?);
+                if let Some(entry) = read_chunk(disk, self.shard, segment, first, &mut self.large)? {
+                    self.entries.push(entry);
+                    self.done += 1;
+                }
             } else {
                 let segment_end = segments.iter().map(|s| s.start).find(|start| *start > first.location.lsn);
                 let count = batch_len(&self.plan.on_disk[self.done..], segment_end);
@@ -74,6 +74,7 @@ impl IncrementalRead {
                 self.done += count;
             }
         }
+
         if self.needs_disk() {
             return Ok(None);
         }
@@ -82,48 +83,50 @@ impl IncrementalRead {
     }
 }
 
-/// Reads the next chunk of a large entry. Returns true after the last chunk.
+/// Reads the next chunk of a large entry. Returns the entry after the last chunk.
 fn read_chunk(
     disk: &dyn Disk,
     shard: ShardId,
     segment: &Segment,
     entry: &OnDisk,
-    part: &mut BytesMut,
-    crc: &mut u32,
-    out: &mut Vec<Entry>,
-) -> io::Result<bool> {
-    let (at, size) = (segment.offset(entry.location.lsn), entry.location.size() as usize);
-    if part.is_empty() {
-        (*part, *crc) = (BytesMut::with_capacity(size), 0);
+    partial: &mut PartialRecord,
+) -> io::Result<Option<Entry>> {
+    let at = segment.offset(entry.location.lsn);
+    let size = entry.location.size() as usize;
+    if partial.bytes.is_empty() {
+        *partial = PartialRecord { bytes: BytesMut::with_capacity(size), crc: 0 };
     }
-    let have = part.len();
-    let bytes = read_full(disk, &segment.path, at + have as u64, STEP_BYTES.min(size - have))?;
-    if bytes.is_empty() {
+
+    let have = partial.bytes.len();
+    let chunk = read_full(disk, &segment.path, at + have as u64, STEP_BYTES.min(size - have))?;
+    if chunk.is_empty() {
         return Err(damaged(&segment.path, at, shard, entry));
     }
-    part.extend_from_slice(&bytes);
-    *crc = crc32c::crc32c_append(*crc, &part[have.max(HEADER_BYTES).min(part.len())..]);
-    if part.len() < size {
-        return Ok(false);
+    partial.bytes.extend_from_slice(&chunk);
+    let new_payload_at = have.max(HEADER_BYTES).min(partial.bytes.len());
+    partial.crc = crc32c::crc32c_append(partial.crc, &partial.bytes[new_payload_at..]);
+    if partial.bytes.len() < size {
+        return Ok(None);
     }
-    let read = verify(shard, segment, entry, part.split().freeze(), *crc);
-    *part = BytesMut::new();
-    out.push(read.ok_or_else(|| damaged(&segment.path, at, shard, entry))?);
-    Ok(true)
+
+    let verified = verify(shard, segment, entry, partial.bytes.split().freeze(), partial.crc);
+    partial.bytes = BytesMut::new();
+    verified.map(Some).ok_or_else(|| damaged(&segment.path, at, shard, entry))
 }
 
 /// How many of the leading entries one read can fetch. `entries` must not be empty.
 fn batch_len(entries: &[OnDisk], segment_end: Option<u64>) -> usize {
     let first = &entries[0].location;
-    let joins = |pair: &[OnDisk]| {
-        let (before, next) = (&pair[0].location, &pair[1].location);
-        next.lsn.checked_sub(before.end()).is_some_and(|gap| gap <= GAP_BYTES_MAX)
-            && next.end() - first.lsn <= READ_BYTES_MAX
-            && segment_end.is_none_or(|end| next.lsn < end)
+    let joins = |[before, next]: &&[OnDisk; 2]| {
+        let gap = next.location.lsn.checked_sub(before.location.end());
+        gap.is_some_and(|gap| gap <= GAP_BYTES_MAX)
+            && next.location.end() - first.lsn <= READ_BYTES_MAX
+            && segment_end.is_none_or(|end| next.location.lsn < end)
     };
-    1 + entries.windows(2).take_while(|pair| joins(pair)).count()
+    1 + entries.array_windows().take_while(joins).count()
 }
 
+/// Reads entries of one segment with a single read, and adds them to `out`.
 fn read_batch(
     disk: &dyn Disk,
     shard: ShardId,
@@ -148,18 +151,28 @@ fn read_batch(
     Ok(())
 }
 
+/// The entry in `record`, if it is intact and is the one that the index expects. `crc` is the checksum of the
+/// payload as it was read.
 fn verify(shard: ShardId, segment: &Segment, entry: &OnDisk, record: Bytes, crc: u32) -> Option<Entry> {
     let header = Header::decode(&record, segment.id.seed(), entry.location.lsn)?;
+    let is_expected = header.tag == RecordType::Entry
+        && header.shard == shard
+        && header.index == entry.index
+        && header.term == entry.location.term
+        && header.len == entry.location.len;
+    if !is_expected {
+        return None;
+    }
+
     let payload = record.slice(HEADER_BYTES..);
-    let (index, term) = (entry.index, entry.location.term);
-    let same = header.tag == RecordType::Entry
-        && (header.shard, header.index, header.term, header.len) == (shard, index, term, entry.location.len)
-        && (header.payload_crc == crc || is_injected(Bug::IgnoreChecksum));
-    same.then_some(Entry { index, term, kind: header.kind, payload })
+    let read = Entry { index: header.index, term: header.term, kind: header.kind, payload };
+    inject!(IgnoreChecksum => return Some(read));
+    (header.payload_crc == crc).then_some(read)
 }
 
 fn damaged(file: &Path, offset: u64, shard: ShardId, entry: &OnDisk) -> io::Error {
-    let (file, index) = (file.display(), entry.index);
+    let file = file.display();
+    let index = entry.index;
     let reason = format!("{file} at byte {offset}: entry {index} of shard {shard} is damaged");
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }

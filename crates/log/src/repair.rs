@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use memchr::memmem;
 use quorate_env::{Disk, Op};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use crate::entry::{IndexTerm, ShardId};
 use crate::record::{HEADER_BYTES, Header, RecordType};
@@ -22,8 +22,8 @@ use crate::scan::{Reader, read_full, read_start};
 use crate::segment::{DecodedHeader, HEADER_USED_BYTES, SEGMENT_HEADER_BYTES, SegmentId, number_of, path_of};
 use crate::watermark::{Watermark, boot_hash};
 
-/// Longer data is not corrected. Even at this length, the chance that worse damage is "corrected" wrongly is
-/// only 1 in 4,000.
+/// No byte beyond this length is corrected. Even at this length, the chance that worse damage is "corrected"
+/// wrongly is only 1 in 4,000.
 const CORRECTABLE_BYTES_MAX: usize = 4096;
 /// The offset of the shard, the term and the index in a record header.
 const ENTRY_ID_AT: usize = 20;
@@ -66,24 +66,32 @@ impl Patch {
         disk.run(self.into_ops())
     }
 
-    /// Like [`Self::apply`], for the corruption that `recovery` has reported.
+    /// Writes and fsyncs the bytes, to repair the corruption that `recovery` has reported. Blocks.
     ///
     /// If only zeros follow the patch, the damage may have erased later records too. After a reboot the
     /// watermark is too old to tell, and the patched log looks complete. So the loss suspicion is stored
     /// first.
     pub fn apply_after_recovery(self, disk: &dyn Disk, recovery: &Recovery) -> io::Result<()> {
-        let end = self.offset + self.bytes.len() as u64;
         let dir = self.file.parent().expect("a segment is in a directory");
-        let boot = boot_hash(run_file::truncated(&disk.boot_id()));
-        let is_end_known =
-            recovery.clean || Watermark::read(disk, dir, boot)?.is_some_and(|it| it.boot == boot);
-        if !is_end_known
-            && Reader::new(disk, &self.file)?.end_of_content(end)? == end
-            && !is_injected(Bug::PatchHidesLostTail)
-        {
+        if self.may_hide_lost_tail(disk, dir, recovery)? {
             suspect_tail(disk, dir)?;
         }
         self.apply(disk)
+    }
+
+    /// Whether only zeros follow the patch, and nothing records exactly where the log in `dir` must end.
+    fn may_hide_lost_tail(&self, disk: &dyn Disk, dir: &Path, recovery: &Recovery) -> io::Result<bool> {
+        let boot = boot_hash(run_file::truncated(&disk.boot_id()));
+        let is_end_known =
+            recovery.clean || Watermark::read(disk, dir, boot)?.is_some_and(|it| it.boot == boot);
+        if is_end_known {
+            return Ok(false);
+        }
+
+        let end = self.offset + self.bytes.len() as u64;
+        let content_end = Reader::new(disk, &self.file)?.end_of_content(end)?;
+        inject!(PatchHidesLostTail => return Ok(false));
+        Ok(content_end == end)
     }
 
     /// The operations of [`Self::apply`], for a running node.
@@ -131,42 +139,57 @@ impl Damage {
     pub fn remedy(&self, disk: &dyn Disk) -> io::Result<Option<Remedy>> {
         let number = self.file.file_name().and_then(|name| number_of(name.to_str()?));
         let mut reader = Reader::new(disk, &self.file)?;
-        let (Some(number), Some(head)) = (number, reader.bytes(0, HEADER_USED_BYTES)?) else {
-            return Ok(None);
-        };
-        let correct = |offset: u64, bytes: &[u8], is_valid: &dyn Fn(&[u8]) -> bool| {
-            let bytes = correct_one_byte(bytes, is_valid)?.into();
-            Some(Remedy::Correct(Patch { file: self.file.clone(), offset, bytes }))
-        };
+        let Some(head) = reader.bytes(0, HEADER_USED_BYTES)? else { return Ok(None) };
+        let Some(number) = number else { return Ok(None) };
+
+        // No record can be verified without the segment's header, which has the seed of its checksum, and the
+        // start record, which has its LSN. So these are repaired first.
         let DecodedHeader::Valid(id, _) = SegmentId::decode_header(&head, number) else {
-            return Ok(correct(0, &head, &|head| {
-                matches!(SegmentId::decode_header(head, number), DecodedHeader::Valid(..))
-            }));
+            let is_header =
+                |head: &[u8]| matches!(SegmentId::decode_header(head, number), DecodedHeader::Valid(..));
+            return Ok(self.correct(0, &head, is_header));
         };
         let Some((_, start)) = read_start(&mut reader, id)? else {
             let bytes = read_full(disk, &self.file, SEGMENT_HEADER_BYTES, CORRECTABLE_BYTES_MAX)?;
-            return Ok(correct(SEGMENT_HEADER_BYTES, &bytes, &|bytes| is_start_record(bytes, id)));
+            return Ok(self.correct(SEGMENT_HEADER_BYTES, &bytes, |bytes| is_start_record(bytes, id)));
         };
-        let Some(lsn) = self.offset.checked_sub(SEGMENT_HEADER_BYTES).map(|at| start.lsn + at) else {
-            return Ok(None);
-        };
+
+        let Some(bytes_before) = self.offset.checked_sub(SEGMENT_HEADER_BYTES) else { return Ok(None) };
+        self.remedy_for_record(&mut reader, id, start.lsn + bytes_before)
+    }
+
+    /// How to repair the record at the damaged offset, whose LSN is `lsn`.
+    fn remedy_for_record(
+        &self,
+        reader: &mut Reader<'_>,
+        id: SegmentId,
+        lsn: u64,
+    ) -> io::Result<Option<Remedy>> {
         let Some(bytes) = reader.bytes(self.offset, HEADER_BYTES)? else { return Ok(None) };
         let Some(header) = Header::decode(&bytes, id.seed(), lsn) else {
-            return Ok(correct(self.offset, &bytes, &|bytes| {
-                Header::decode(bytes, id.seed(), lsn).is_some()
-            }));
+            let is_header = |bytes: &[u8]| Header::decode(bytes, id.seed(), lsn).is_some();
+            return Ok(self.correct(self.offset, &bytes, is_header));
         };
+
         let offset = self.offset + HEADER_BYTES as u64;
+        let Some(payload) = reader.bytes(offset, header.len as usize)? else { return Ok(None) };
         let is_payload = |payload: &[u8]| crc32c::crc32c(payload) == header.payload_crc;
-        Ok(match reader.bytes(offset, header.len as usize)? {
-            Some(payload) if is_payload(&payload) => None,
-            Some(_) if header.tag == RecordType::Entry => {
-                let (shard, entry) = (header.shard, (header.index, header.term));
-                Some(Remedy::Fetch(DamagedEntry { shard, entry, file: self.file.clone(), offset, header }))
-            }
-            Some(payload) => correct(offset, &payload, &is_payload),
-            None => None,
-        })
+        if is_payload(&payload) {
+            return Ok(None);
+        }
+        if header.tag != RecordType::Entry {
+            return Ok(self.correct(offset, &payload, is_payload));
+        }
+
+        let entry = (header.index, header.term);
+        let file = self.file.clone();
+        Ok(Some(Remedy::Fetch(DamagedEntry { shard: header.shard, entry, file, offset, header })))
+    }
+
+    /// The correction of one of the `bytes` at `offset` that makes them valid, if there is one.
+    fn correct(&self, offset: u64, bytes: &[u8], is_valid: impl Fn(&[u8]) -> bool) -> Option<Remedy> {
+        let bytes = correct_one_byte(bytes, is_valid)?.into();
+        Some(Remedy::Correct(Patch { file: self.file.clone(), offset, bytes }))
     }
 }
 
@@ -187,13 +210,16 @@ pub fn find_payload(
 ) -> io::Result<Option<Bytes>> {
     let entry_id = [&shard.0.to_le_bytes()[..], &term.to_le_bytes(), &index.to_le_bytes()].concat();
     let numbers = disk.list(dir)?.into_iter().filter_map(|name| number_of(&name));
-    for number in numbers.take(if is_injected(Bug::DamagedNodeHelpsNobody) { 0 } else { usize::MAX }) {
+    inject!(DamagedNodeHelpsNobody => return Ok(None));
+
+    for number in numbers {
         let path = path_of(dir, number);
         let mut reader = Reader::new(disk, &path)?;
         let Some(bytes) = reader.bytes(0, reader.len() as usize)? else { continue };
         let DecodedHeader::Valid(id, _) = SegmentId::decode_header(&bytes, number) else { continue };
         let Some((_, start)) = read_start(&mut reader, id)? else { continue };
         let records = bytes.slice(SEGMENT_HEADER_BYTES as usize..);
+
         // A header is valid only at its own LSN, so a value that contains such bytes is not mistaken for an
         // entry.
         let payload_at = |at: usize| {

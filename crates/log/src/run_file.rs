@@ -131,12 +131,16 @@ impl RunFile {
         if format != FORMAT {
             return Err(format);
         }
-        let (number, newest_segment) = (rest.get_u64_le(), rest.get_u64_le());
+
+        let number = rest.get_u64_le();
+        let newest_segment = rest.get_u64_le();
         let durability = if rest.get_u8() == 0 { Durability::Always } else { Durability::EverySecond };
         let flags = rest.get_u8();
         let suspicion = Suspicion::from_bits(flags);
         let is_clean = rest.get_u16_le() != 0;
-        let (segment, lsn, chain) = (rest.get_u64_le(), rest.get_u64_le(), rest.get_u64_le() as u32);
+        let segment = rest.get_u64_le();
+        let lsn = rest.get_u64_le();
+        let chain = rest.get_u64_le() as u32;
         let clean = is_clean.then_some(CleanEnd { segment, lsn, chain });
         let boot_id_len = usize::from(rest.get_u16_le());
         let boot_id = rest.get(..boot_id_len).and_then(|b| std::str::from_utf8(b).ok());

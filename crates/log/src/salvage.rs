@@ -51,13 +51,17 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, shard: ShardId) -> io::Result<Vec<Sa
     Ok(salvage_all(disk, dir)?.remove(&shard).unwrap_or_default())
 }
 
-/// Like [`salvage`], for all shards.
+/// The entries of each shard in the segments in `dir`, by index and possibly with gaps. Purged entries are
+/// included while their segment exists, and truncated ones are not. Blocks.
 pub fn salvage_all(disk: &dyn Disk, dir: &Path) -> io::Result<BTreeMap<ShardId, Vec<SalvagedEntry>>> {
     let mut shards: BTreeMap<ShardId, Vec<SalvagedEntry>> = BTreeMap::new();
+    // The names are sorted, so the records are replayed in the order in which they were written.
     for number in disk.list(dir)?.iter().filter_map(|name| number_of(name)) {
         let file: Arc<Path> = path_of(dir, number).into();
         let bytes = read_full(disk, &file, 0, disk.len(&file)?.unwrap_or(0) as usize)?;
         let Some((seed, base)) = addressing(&bytes, number) else { continue };
+
+        // No record has the type 0, so unused space is skipped without a checksum.
         let mut at = 0;
         while let Some(skipped) =
             bytes.get(at + TAG_AT..).and_then(|rest| rest.iter().position(|tag| *tag != 0))
@@ -67,33 +71,40 @@ pub fn salvage_all(disk: &dyn Disk, dir: &Path) -> io::Result<BTreeMap<ShardId, 
                 at += 1;
                 continue;
             };
-            let Header { index, term, kind, len, payload_crc: crc, .. } = header;
-            let entries = shards.entry(header.shard).or_default();
-            let before = entries.partition_point(|entry| entry.index < index);
-            match header.tag {
-                RecordType::Entry => {
-                    entries.truncate(before);
-                    let offset = (at + HEADER_BYTES) as u64;
-                    entries.push(SalvagedEntry { index, term, kind, file: file.clone(), offset, len, crc });
-                }
-                RecordType::Truncate => entries.truncate(before),
-                RecordType::Reset | RecordType::Purge => {
-                    // The entries before a snapshot from the leader may contradict it.
-                    if entries.get(before).is_none_or(|entry| entry.index == index && entry.term != term) {
-                        entries.clear();
-                    } else if header.tag == RecordType::Reset {
-                        entries.retain(|entry| entry.index <= index);
-                    }
-                }
-                RecordType::Start | RecordType::Group => {}
-            }
+            replay(shards.entry(header.shard).or_default(), &header, &file, (at + HEADER_BYTES) as u64);
             at += header.size() as usize;
         }
     }
     Ok(shards)
 }
 
-/// Tests the type and the reserved bytes before the checksum, because the search tries every offset.
+/// Applies a record to the entries of its shard. Its payload is at `offset` in `file`.
+fn replay(entries: &mut Vec<SalvagedEntry>, header: &Header, file: &Arc<Path>, offset: u64) {
+    let Header { index, term, kind, len, payload_crc: crc, .. } = *header;
+    let before = entries.partition_point(|entry| entry.index < index);
+    match header.tag {
+        RecordType::Entry => {
+            // The truncate record that has made room for this entry may be damaged.
+            entries.truncate(before);
+            entries.push(SalvagedEntry { index, term, kind, file: file.clone(), offset, len, crc });
+        }
+        RecordType::Truncate => entries.truncate(before),
+        RecordType::Reset | RecordType::Purge => {
+            // The entries before a snapshot from the leader may contradict it.
+            let may_contradict =
+                entries.get(before).is_none_or(|entry| entry.index == index && entry.term != term);
+            if may_contradict {
+                entries.clear();
+            } else if header.tag == RecordType::Reset {
+                entries.retain(|entry| entry.index <= index);
+            }
+        }
+        RecordType::Start | RecordType::Group => {}
+    }
+}
+
+/// The header at the start of `bytes`, if it is valid at `lsn`. The type and the reserved bytes are tested
+/// before the checksum, because the search tries every offset.
 fn header_at(bytes: &[u8], seed: u32, lsn: u64) -> Option<Header> {
     matches!(bytes.get(TAG_AT..TAG_AT + 4)?, [1..=6, _, 0, 0]).then(|| Header::decode(bytes, seed, lsn))?
 }

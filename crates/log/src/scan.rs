@@ -6,7 +6,7 @@ use std::path::Path;
 use bytes::{Bytes, BytesMut};
 use memchr::memmem;
 use quorate_env::Disk;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use crate::entry::PAYLOAD_BYTES_MAX;
 use crate::record::{
@@ -56,10 +56,12 @@ impl<'a> Reader<'a> {
 
     /// The checksum of `len` bytes, read in chunks, or `None` if the file is too short.
     fn checksum(&mut self, mut at: u64, len: u64) -> io::Result<Option<u32>> {
-        let (mut crc, mut rest) = (0, len);
         if at.checked_add(len).is_none_or(|end| end > self.len) {
             return Ok(None);
         }
+
+        let mut crc = 0;
+        let mut rest = len;
         while rest > 0 {
             let piece = rest.min(WINDOW_BYTES as u64);
             let Some(bytes) = self.bytes(at, piece as usize)? else { return Ok(None) };
@@ -71,8 +73,8 @@ impl<'a> Reader<'a> {
     }
 
     /// The offset after the last nonzero byte from `at` on, or `at` if there is none.
-    pub(crate) fn end_of_content(&mut self, at: u64) -> io::Result<u64> {
-        let (mut at, mut end) = (at, at);
+    pub(crate) fn end_of_content(&mut self, mut at: u64) -> io::Result<u64> {
+        let mut end = at;
         while at < self.len {
             let piece = (self.len - at).min(WINDOW_BYTES as u64) as usize;
             let Some(bytes) = self.bytes(at, piece)? else { break };
@@ -121,6 +123,7 @@ pub(crate) fn read_start(reader: &mut Reader<'_>, id: SegmentId) -> io::Result<O
     if header.tag != RecordType::Start || header.len as usize > START_PAYLOAD_BYTES_MAX {
         return Ok(None);
     }
+
     let Some(payload) = reader.bytes(at + HEADER_BYTES as u64, header.len as usize)? else { return Ok(None) };
     if crc32c::crc32c(&payload) != header.payload_crc {
         return Ok(None);
@@ -172,7 +175,7 @@ impl Stop {
 }
 
 /// Scans a segment. Calls `apply` for each valid record except start and group records; `apply` may reject
-/// it.
+/// it. `chain` is the checksum of the record before the segment, unless that record is deleted.
 pub(crate) fn scan(
     reader: &mut Reader<'_>,
     extent: &Extent,
@@ -196,28 +199,33 @@ pub(crate) fn scan(
                 break;
             }
         };
+
         scanned.ends_write = false;
         let outcome = match header.tag {
             RecordType::Start if scanned.end == extent.start => Ok(()),
             RecordType::Start => Err("a start record inside a segment"),
-            RecordType::Group => read_group(reader, extent, scanned.end).map(|mark| {
-                mark.map_or(Err("a group record that does not belong here"), |mark| {
+            RecordType::Group => match read_group(reader, extent, scanned.end)? {
+                Some(mark) => {
                     scanned.durable = scanned.durable.max(mark.durable);
                     scanned.group_end = mark.end;
                     scanned.ends_write = mark.is_end_of_write();
                     Ok(())
-                })
-            })?,
+                }
+                None => Err("a group record that does not belong here"),
+            },
             _ => apply(scanned.end, &header),
         };
         if let Err(reason) = outcome {
             scanned.stop = Some(Stop::Impossible(reason));
             break;
         }
+
         chain = Some(header.crc);
         scanned.chain = header.crc;
         scanned.end += header.size();
     }
+
+    debug_assert!(scanned.durable <= scanned.end, "a valid record vouches only for what precedes it");
     Ok(scanned)
 }
 
@@ -242,13 +250,18 @@ fn read_record(
     if extent.end.is_some_and(|end| lsn + header.size() > end) {
         return Ok(Err("the record reaches beyond the end of the segment"));
     }
-    match reader.checksum(at + HEADER_BYTES as u64, u64::from(header.len))? {
-        Some(crc) if crc == header.payload_crc || is_injected(Bug::IgnoreChecksum) => Ok(Ok(header)),
-        Some(_) => Ok(Err("the checksum of the record's payload is wrong")),
-        None => Ok(Err("the file ends inside the record")),
+
+    let Some(crc) = reader.checksum(at + HEADER_BYTES as u64, u64::from(header.len))? else {
+        return Ok(Err("the file ends inside the record"));
+    };
+    inject!(IgnoreChecksum => return Ok(Ok(header)));
+    if crc != header.payload_crc {
+        return Ok(Err("the checksum of the record's payload is wrong"));
     }
+    Ok(Ok(header))
 }
 
+/// The payload of the group record at `lsn`, if it is consistent with that position.
 fn read_group(reader: &mut Reader<'_>, extent: &Extent, lsn: u64) -> io::Result<Option<GroupMark>> {
     let at = SEGMENT_HEADER_BYTES + (lsn - extent.start) + HEADER_BYTES as u64;
     let payload = reader.bytes(at, GROUP_BYTES as usize - HEADER_BYTES)?;
@@ -277,21 +290,24 @@ pub(crate) fn search_tail(
     from: u64,
     is_recycled: bool,
 ) -> io::Result<TailSearch> {
+    // A recycled file is full of stale records, so only group records of this segment count as content.
     let content_end = if is_recycled { reader.len().max(from) } else { reader.end_of_content(from)? };
     let mut found = TailSearch {
         content_bytes: if is_recycled { 0 } else { content_end - from },
         ..TailSearch::default()
     };
-    let is_other = |bytes: &[u8], hit: usize| {
+    // This saves a read for each stale group record.
+    let is_of_other_segment = |bytes: &[u8], hit: usize| {
         let number = bytes.get(hit + GROUP_MAGIC.len()..hit + GROUP_MAGIC.len() + 8);
         number.is_some_and(|number| number != id.number.to_le_bytes())
     };
+
     let finder = memmem::Finder::new(&GROUP_MAGIC);
     let mut at = from;
     while at < content_end {
         let piece = (content_end - at).min(WINDOW_BYTES as u64) as usize;
         let Some(bytes) = reader.bytes(at, piece)? else { break };
-        for hit in finder.find_iter(&bytes).filter(|hit| !is_other(&bytes, *hit)) {
+        for hit in finder.find_iter(&bytes).filter(|hit| !is_of_other_segment(&bytes, *hit)) {
             let Some((mark, offset)) = group_at(reader, id, at + hit as u64)? else { continue };
             if is_recycled {
                 found.content_bytes = found.content_bytes.max(offset + GROUP_BYTES - from);
@@ -301,8 +317,10 @@ pub(crate) fn search_tail(
                 found.start = mark.lsn - (offset - SEGMENT_HEADER_BYTES);
             }
         }
+
         // Overlap the windows, because the magic may span two of them.
-        at += if piece < WINDOW_BYTES { piece } else { piece - (GROUP_MAGIC.len() - 1) } as u64;
+        let overlap = if piece < WINDOW_BYTES { 0 } else { GROUP_MAGIC.len() - 1 };
+        at += (piece - overlap) as u64;
     }
     Ok(found)
 }
@@ -317,12 +335,13 @@ fn group_at(reader: &Reader<'_>, id: SegmentId, magic_at: u64) -> io::Result<Opt
     let bytes = read_full(reader.disk, reader.path, offset, GROUP_BYTES as usize)?;
     let Some(payload) = bytes.get(HEADER_BYTES..GROUP_BYTES as usize) else { return Ok(None) };
     let Some(mark) = GroupMark::decode(payload) else { return Ok(None) };
-    let valid = mark.segment == id.number
-        && mark.lsn >= offset - SEGMENT_HEADER_BYTES
+
+    let is_in_place = mark.segment == id.number && mark.lsn >= offset - SEGMENT_HEADER_BYTES;
+    let is_valid = is_in_place
         && Header::decode(&bytes, id.seed(), mark.lsn).is_some_and(|header| {
             header.tag == RecordType::Group && header.payload_crc == crc32c::crc32c(payload)
         });
-    Ok(valid.then_some((mark, offset)))
+    Ok(is_valid.then_some((mark, offset)))
 }
 
 #[cfg(test)]

@@ -30,7 +30,8 @@ impl ControlFileCheck {
         let Some(mark) = state.watermark.filter(|_| state.check_writable().is_ok()) else {
             return Vec::new();
         };
-        let (dir, shards) = (&state.dir, state.votes.shards());
+        let dir = &state.dir;
+        let shards = state.votes.shards();
         let mut checks = vec![
             Self { path: RunFile::path(dir).into(), bytes: state.run.bytes(), kind: ControlFile::Run },
             Self { path: Watermark::path(dir), bytes: watermark::FILE_BYTES, kind: ControlFile::Watermark },
@@ -74,8 +75,16 @@ pub struct SegmentCheck {
     lsn: Option<u64>,
     /// The bytes so far of a header.
     partial: Vec<u8>,
-    /// Within a payload: its record's header, the number of bytes left, and the checksum so far.
-    payload: Option<(Header, usize, u32)>,
+    /// Set within the payload of a record.
+    payload: Option<PayloadCheck>,
+}
+
+/// The progress within the payload of one record.
+struct PayloadCheck {
+    header: Header,
+    bytes_left: usize,
+    /// The checksum of the bytes so far.
+    crc: u32,
 }
 
 impl SegmentCheck {
@@ -105,41 +114,56 @@ impl SegmentCheck {
     /// The record or the header at which [`Self::check`] has failed.
     #[must_use]
     pub fn damage(&self) -> Damage {
-        let (file, offset) = (self.path().to_path_buf(), self.lsn.map_or(0, |lsn| self.segment.offset(lsn)));
+        let file = self.path().to_path_buf();
+        let offset = self.lsn.map_or(0, |lsn| self.segment.offset(lsn));
         Damage { file, offset, reason: "a checksum is wrong".to_owned(), below_durable: true }
     }
 
     /// Checks the next bytes of the file. Returns false at a wrong checksum.
     pub fn check(&mut self, mut bytes: &[u8]) -> bool {
-        let id = self.segment.id;
         loop {
-            if let Some((header, left, crc)) = &mut self.payload {
-                let (part, rest) = bytes.split_at(bytes.len().min(*left));
-                (*left, *crc, bytes) = (*left - part.len(), crc32c::crc32c_append(*crc, part), rest);
-                if *left > 0 || *crc != header.payload_crc {
-                    return *left > 0;
+            if let Some(payload) = &mut self.payload {
+                let (part, rest) = bytes.split_at(bytes.len().min(payload.bytes_left));
+                bytes = rest;
+                payload.bytes_left -= part.len();
+                payload.crc = crc32c::crc32c_append(payload.crc, part);
+                if payload.bytes_left > 0 {
+                    return true;
                 }
-                (self.lsn, self.payload) = (self.lsn.map(|lsn| lsn + header.size()), None);
+                if payload.crc != payload.header.payload_crc {
+                    return false;
+                }
+                self.lsn = self.lsn.map(|lsn| lsn + payload.header.size());
+                self.payload = None;
             }
-            let wanted = if self.lsn.is_some() { HEADER_BYTES } else { SEGMENT_HEADER_BYTES as usize };
-            let (part, rest) = bytes.split_at(bytes.len().min(wanted - self.partial.len()));
-            self.partial.extend_from_slice(part);
+
+            // A header may span two calls, so it is collected first.
+            let header_bytes = if self.lsn.is_some() { HEADER_BYTES } else { SEGMENT_HEADER_BYTES as usize };
+            let (part, rest) = bytes.split_at(bytes.len().min(header_bytes - self.partial.len()));
             bytes = rest;
-            if self.partial.len() < wanted {
+            self.partial.extend_from_slice(part);
+            if self.partial.len() < header_bytes {
                 return true;
             }
-            match self.lsn.map(|lsn| Header::decode(&self.partial, id.seed(), lsn)) {
-                Some(Some(header)) => self.payload = Some((header, header.len as usize, 0)),
-                None if matches!(
-                    SegmentId::decode_header(&self.partial, id.number),
-                    DecodedHeader::Valid(..)
-                ) =>
-                {
-                    self.lsn = Some(self.segment.start);
-                }
-                _ => return false,
+            if !self.check_header() {
+                return false;
             }
             self.partial.clear();
         }
+    }
+
+    /// Checks the collected header of the segment or of a record. If it is valid, continues behind it.
+    fn check_header(&mut self) -> bool {
+        let id = self.segment.id;
+        if let Some(lsn) = self.lsn {
+            let Some(header) = Header::decode(&self.partial, id.seed(), lsn) else { return false };
+            self.payload = Some(PayloadCheck { header, bytes_left: header.len as usize, crc: 0 });
+        } else {
+            let DecodedHeader::Valid(..) = SegmentId::decode_header(&self.partial, id.number) else {
+                return false;
+            };
+            self.lsn = Some(self.segment.start);
+        }
+        true
     }
 }

@@ -83,6 +83,7 @@ impl SegmentId {
         let format = fields.get_u32_le();
         let is_recycled = fields.get_u32_le() == 1;
         let id = SegmentId { number: fields.get_u64_le(), run: fields.get_u64_le() };
+        // A file that was copied or renamed to another number is not that segment.
         if crc != fields.get_u32_le() || id.number != number {
             return DecodedHeader::Damaged;
         }
@@ -136,7 +137,7 @@ pub(crate) struct Segment {
 impl Segment {
     /// The file offset of `lsn`.
     pub(crate) fn offset(&self, lsn: u64) -> u64 {
-        debug_assert!(lsn >= self.start);
+        debug_assert!(lsn >= self.start, "a record is looked up in its own segment");
         SEGMENT_HEADER_BYTES + (lsn - self.start)
     }
 }

@@ -33,10 +33,10 @@ pub(crate) struct Shard {
     /// Used only during recovery: the last entry in segments that no longer exist. Unless a later purge
     /// record covers it, entries are lost.
     missing: Option<IndexTerm>,
-    /// The Raft index of the first element of `places`.
+    /// The Raft index of the first element of `locations`.
     first: u64,
     locations: VecDeque<Location>,
-    /// The most recent entries, which correspond to the tail of `places`.
+    /// The most recent entries, which correspond to the tail of `locations`.
     cached: VecDeque<Entry>,
     /// Entries below this index have been handed to apply. `None` if the owner does not report that.
     released: Option<u64>,
@@ -48,7 +48,8 @@ pub(crate) struct Shard {
 impl Shard {
     /// Creates a shard from its range in a start record.
     pub(crate) fn from_start(purged: Option<IndexTerm>, last: Option<IndexTerm>) -> Shard {
-        let missing = if last.map(|l| l.0) > purged.map(|p| p.0) { last } else { None };
+        let index_of = |(index, _): IndexTerm| index;
+        let missing = if last.map(index_of) > purged.map(index_of) { last } else { None };
         Shard { purged, missing, ..Shard::default() }
     }
 
@@ -139,7 +140,7 @@ impl Shard {
 
     /// Caches the entry that was just pushed.
     pub(crate) fn cache(&mut self, entry: Entry) {
-        debug_assert_eq!(entry.index + 1, self.end());
+        debug_assert_eq!(entry.index + 1, self.end(), "the cache is a suffix of the live entries");
         self.cached.push_back(entry);
     }
 
@@ -178,14 +179,17 @@ impl Shard {
         self.cached.pop_front()
     }
 
-    /// Removes the entries from `from` on, calling `gone` with the location and any cached copy of each.
+    /// Removes the entries from `from` on. Calls `on_removed` with the location and any cached copy of each.
     pub(crate) fn truncate(&mut self, from: u64, mut on_removed: impl FnMut(Location, Option<Entry>)) {
+        // The mark must not cover the entries that take the place of these.
         self.committed = self.committed.min(from.checked_sub(1));
-        while !self.locations.is_empty() && self.end() > from {
-            self.bytes -= self.locations.back().map_or(0, Location::size);
-            let entry = self.cached.pop_back();
-            self.locations.pop_back().into_iter().for_each(|location| on_removed(location, entry.clone()));
+        while self.end() > from
+            && let Some(location) = self.locations.pop_back()
+        {
+            self.bytes -= location.size();
+            on_removed(location, self.cached.pop_back());
         }
+
         if let Some((missing, _)) = self.missing
             && missing >= from
         {
@@ -199,20 +203,27 @@ impl Shard {
     /// Removes the entries up to `upto`. If that is past the last entry, the log becomes empty and continues
     /// after `upto`.
     pub(crate) fn purge(&mut self, upto: IndexTerm, mut on_removed: impl FnMut(Location, Option<Entry>)) {
-        if self.purged.is_some_and(|(purged, _)| purged >= upto.0) {
+        let (last_purged, _) = upto;
+        if self.purged.is_some_and(|(purged, _)| purged >= last_purged) {
             return;
         }
-        while !self.locations.is_empty() && self.first <= upto.0 {
-            let in_memory = self.cached.len() == self.locations.len();
-            let entry = if in_memory { self.cached.pop_front() } else { None };
-            self.bytes -= self.locations.front().map_or(0, Location::size);
-            self.locations.pop_front().into_iter().for_each(|location| on_removed(location, entry.clone()));
+
+        while self.first <= last_purged
+            && let Some(location) = self.locations.pop_front()
+        {
+            // The cache is a suffix, so it has the oldest entry only if it has all.
+            let was_cached = self.cached.len() > self.locations.len();
+            let entry = if was_cached { self.cached.pop_front() } else { None };
+            self.bytes -= location.size();
+            on_removed(location, entry);
             self.first += 1;
         }
+        debug_assert!(self.cached.len() <= self.locations.len(), "only live entries are cached");
+
         self.purged = Some(upto);
-        self.missing = self.missing.filter(|(index, _)| *index > upto.0);
+        self.missing = self.missing.filter(|(index, _)| *index > last_purged);
         if self.locations.is_empty() {
-            self.first = upto.0.saturating_add(1);
+            self.first = last_purged.saturating_add(1);
         }
     }
 
@@ -221,7 +232,8 @@ impl Shard {
         self.truncate(0, on_removed);
         self.purged = Some(last);
         self.missing = None;
-        self.first = last.0.saturating_add(1);
+        let (last_index, _) = last;
+        self.first = last_index.saturating_add(1);
     }
 
     /// Called after recovery. If entries are missing between `purged` and the first live entry, empties the

@@ -21,6 +21,9 @@ pub const VOTE_BYTES_MAX: usize = 256;
 const NAME: &str = "votes";
 const PAGE_BYTES: usize = 4096;
 const SLOT_BYTES: u64 = 2 * PAGE_BYTES as u64;
+/// The positions of the two copies in a slot.
+const COPY_A: u64 = 0;
+const COPY_B: u64 = 1;
 const MAGIC: u32 = 0x5451_5256;
 const FIXED_BYTES: usize = 4 + 4 + 4 + 4 + 8;
 
@@ -94,7 +97,7 @@ impl Votes {
 
     /// The size of the file up to the last slot in use.
     pub(crate) fn bytes(&self) -> usize {
-        self.saved.values().map(|saved| offset(saved.slot + 1, 0) as usize).max().unwrap_or(0)
+        self.saved.values().map(|saved| offset(saved.slot + 1, COPY_A) as usize).max().unwrap_or(0)
     }
 
     /// The operations that replace the file by the votes in memory.
@@ -102,7 +105,7 @@ impl Votes {
         let mut file = vec![0; self.bytes()];
         for (shard, Saved { slot, sequence, vote }) in &self.saved {
             let copies = encode(*shard, *sequence, vote).repeat(2);
-            file[offset(*slot, 0) as usize..][..copies.len()].copy_from_slice(&copies);
+            file[offset(*slot, COPY_A) as usize..][..copies.len()].copy_from_slice(&copies);
         }
         replace_ops(dir, NAME, file.into())
     }
@@ -114,6 +117,10 @@ impl Votes {
     /// The operations that zero unused slots, whose contents would otherwise be reported as a lost vote
     /// again.
     pub(crate) fn clear_free_slots(&self, dir: &Path) -> Vec<Op> {
+        debug_assert!(
+            self.saved.values().all(|saved| !self.free.contains(&saved.slot)),
+            "the slot of a vote is never free"
+        );
         let zeros = Bytes::from(vec![0; PAGE_BYTES]);
         save_ops(dir, &self.free.iter().map(|slot| (*slot, zeros.clone())).collect())
     }
@@ -127,8 +134,8 @@ pub(crate) fn save_ops(dir: &Path, pages: &VotePages) -> Vec<Op> {
     let copies =
         |copy: u64| pages.iter().map(move |(slot, page)| (offset(*slot, copy), page.clone())).collect();
     let path: Arc<Path> = Votes::path(dir).into();
-    let mut ops = write_and_sync(&path, copies(0));
-    ops.extend(write_and_sync(&path, copies(1)));
+    let mut ops = write_and_sync(&path, copies(COPY_A));
+    ops.extend(write_and_sync(&path, copies(COPY_B)));
     ops
 }
 
@@ -149,39 +156,49 @@ pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> io::Result<RecoveredVotes> {
     let len = disk.len(&path)?.unwrap_or(0);
     let mut found = RecoveredVotes::default();
     found.votes.count = u32::try_from(len.div_ceil(SLOT_BYTES).min(2 * SHARDS_MAX as u64)).expect("limited");
-    // Repair the older or damaged copy first, and rewrite the other only after that is durable.
-    let (mut first, mut second) = (Vec::new(), Vec::new());
+
+    // Both copies are written again, because a readable one may be only in the page cache.
+    let mut worse_copies = Vec::new();
+    let mut better_copies = Vec::new();
     for slot in 0..found.votes.count {
-        let a = read_page(disk, &path, offset(slot, 0))?;
-        let b = read_page(disk, &path, offset(slot, 1))?;
-        let (vote_a, vote_b) = (decode(&a), decode(&b));
-        let (sequence_a, sequence_b) = (sequence(&vote_a), sequence(&vote_b));
-        let Some((shard, sequence, vote)) = (if sequence_a > sequence_b { vote_a } else { vote_b }) else {
+        let page_a = read_page(disk, &path, offset(slot, COPY_A))?;
+        let page_b = read_page(disk, &path, offset(slot, COPY_B))?;
+        let vote_a = decode(&page_a);
+        let vote_b = decode(&page_b);
+
+        // A damaged copy has no sequence number, which is less than any.
+        let is_a_better = sequence(&vote_a) > sequence(&vote_b);
+        let Some((shard, sequence, vote)) = (if is_a_better { vote_a } else { vote_b }) else {
             // A vote completes when copy B is durable, so an all-zero copy B means that no vote ever
             // completed.
-            found.lost |= b.iter().any(|byte| *byte != 0);
+            found.lost |= page_b.iter().any(|byte| *byte != 0);
             found.votes.free.push(slot);
             continue;
         };
+
         let page = encode(shard, sequence, &vote);
-        let worse = u64::from(sequence_a > sequence_b);
-        first.push((offset(slot, worse), page.clone()));
-        second.push((offset(slot, 1 - worse), page));
-        found.votes.note(shard, Saved { slot, sequence, vote });
+        let (better, worse) = if is_a_better { (COPY_A, COPY_B) } else { (COPY_B, COPY_A) };
+        worse_copies.push((offset(slot, worse), page.clone()));
+        better_copies.push((offset(slot, better), page));
+        found.votes.add_recovered(shard, Saved { slot, sequence, vote });
     }
-    if !first.is_empty() {
-        found.repair = write_and_sync(&path, first);
-        found.repair.extend(write_and_sync(&path, second));
+
+    // The better copy may be the only intact one, so it is not overwritten before the other is durable.
+    if !worse_copies.is_empty() {
+        found.repair = write_and_sync(&path, worse_copies);
+        found.repair.extend(write_and_sync(&path, better_copies));
     }
     Ok(found)
 }
 
 impl Votes {
-    fn note(&mut self, shard: ShardId, saved: Saved) {
-        // If a freed slot still has an older vote of the same shard, the newer vote wins.
-        match self.saved.get(&shard) {
-            Some(other) if other.sequence >= saved.sequence => self.free.push(saved.slot),
-            _ => self.saved.insert(shard, saved).into_iter().for_each(|old| self.free.push(old.slot)),
+    /// Adds a vote from the file. If a freed slot still has an older vote of the same shard, the newer wins.
+    fn add_recovered(&mut self, shard: ShardId, saved: Saved) {
+        let is_outdated = self.saved.get(&shard).is_some_and(|other| other.sequence >= saved.sequence);
+        if is_outdated {
+            self.free.push(saved.slot);
+        } else if let Some(older) = self.saved.insert(shard, saved) {
+            self.free.push(older.slot);
         }
     }
 }
@@ -227,10 +244,13 @@ fn decode(page: &[u8]) -> Option<(ShardId, u64, Bytes)> {
         return None;
     }
     let mut fields = page;
-    let (magic, crc) = (fields.get_u32_le(), fields.get_u32_le());
+    let magic = fields.get_u32_le();
+    let crc = fields.get_u32_le();
     let shard = ShardId(fields.get_u32_le());
     let len = fields.get_u32_le() as usize;
     let sequence = fields.get_u64_le();
+
+    // The checksum covers the whole page, with zeros in its own place.
     let zeroed = crc32c::crc32c_append(crc32c::crc32c(&page[..4]), &[0; 4]);
     let valid = magic == MAGIC && len <= VOTE_BYTES_MAX && crc == crc32c::crc32c_append(zeroed, &page[8..]);
     valid.then(|| (shard, sequence, Bytes::copy_from_slice(&page[FIXED_BYTES..FIXED_BYTES + len])))

@@ -41,7 +41,7 @@ pub(crate) struct Watermark {
     pub(crate) durable: u64,
     /// The number of shards with a durable vote.
     pub(crate) votes: u32,
-    /// See [`boot_hash`]. `written` holds only during this boot.
+    /// The [hash](boot_hash) of the boot ID. `written` holds only during this boot.
     pub(crate) boot: u32,
 }
 
@@ -63,6 +63,8 @@ impl Watermark {
             return Ok(None);
         }
         let [first, second, checkpoint] = Self::copies(&read_full(disk, &path, 0, FILE_BYTES)?);
+
+        // During its own boot, the checkpoint would pass for an exact record, although it may be out of date.
         let newest = first.or(second).or(checkpoint.filter(|checkpoint| checkpoint.boot != boot));
         let durable = checkpoint.map_or(0, |checkpoint| checkpoint.durable);
         Ok(newest.map(|newest| Watermark { durable: newest.durable.max(durable), ..newest }))
@@ -85,8 +87,8 @@ impl Watermark {
 
     /// The operations that make the file durable. They must follow an fsync of the log up to `written`.
     pub(crate) fn checkpoint_ops(&self, dir: &Path) -> [Op; 3] {
-        let (path, record) =
-            (Self::path(dir), Watermark { durable: self.written, ..*self }.encode_checkpoint());
+        let path = Self::path(dir);
+        let record = Watermark { durable: self.written, ..*self }.encode_checkpoint();
         let bufs = vec![Bytes::copy_from_slice(&record)];
         [
             Op::Write { path: path.clone(), offset: CHECKPOINT_AT as u64, bufs },
@@ -127,7 +129,8 @@ impl Watermark {
         let mut fields =
             fields.strip_prefix(&MAGIC).filter(|_| crc == crc32c::crc32c(fields).to_le_bytes())?;
         let [run, segment, file_bytes, written, durable] = std::array::from_fn(|_| fields.get_u64_le());
-        let (votes, boot) = (fields.get_u32_le(), fields.get_u32_le());
+        let votes = fields.get_u32_le();
+        let boot = fields.get_u32_le();
         Some(Watermark { run, segment, file_bytes, written, durable, votes, boot })
     }
 }

@@ -1,32 +1,31 @@
 //! The interface of the write-ahead log: accepts requests, submits them to the disk and runs their
 //! completions.
+//!
+//! `open` starts the log after crash recovery. `submit` does the I/O, outside the lock.
+
+mod open;
+mod submit;
 
 use std::io;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use quorate_env::{Completion, Disk, Instant, Op, Queue};
+use quorate_env::{Completion, Disk};
 
-use crate::commit_marks;
 use crate::entry::{Entry, IndexTerm, PAYLOAD_BYTES_MAX, ShardId, ShardState};
-use crate::group_commit::{ControlOp, Group, GroupOps, SubmitContext, Writer, create_ops, recycle_ops};
-use crate::options::{Durability, Options};
+use crate::group_commit::ControlOp;
+use crate::options::Durability;
 use crate::read::IncrementalRead;
 use crate::record::{Record, RecordType};
-use crate::recover::{Recovered, recover};
-use crate::report::{OpenError, Recovery, Stats};
+use crate::report::Stats;
 use crate::room::LogRoom;
 use crate::scrub::{ControlFileCheck, SegmentCheck};
-use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentId, path_of, spare_number};
 use crate::shard::Shard;
-use crate::state::{
-    InFlightGroup, LogState, NextGroup, Outcome, Removals, SPARES_MAX, purged_error, segment_of_in,
-};
-use crate::votes::{VOTE_BYTES_MAX, Votes};
-use crate::watermark::{Watermark, boot_hash};
+use crate::state::{LogState, purged_error};
+use crate::votes::VOTE_BYTES_MAX;
 
 /// The write-ahead log of a node, shared by all its shards. Clones refer to the same log.
 ///
@@ -90,154 +89,13 @@ impl PendingRead {
 struct Shared {
     disk: Arc<dyn Disk>,
     state: Mutex<LogState>,
-    /// See [`Log::set_inline_writes`].
+    /// Small writes may execute on the calling thread.
     inline_writes: AtomicBool,
-    /// See [`Log::set_direct_io`].
+    /// Appends that are fsynced at once may bypass the page cache.
     direct_io: AtomicBool,
 }
 
 impl Log {
-    /// Opens the log in `dir`, creating it if necessary, and runs crash recovery (R6). The caller must have
-    /// locked the data directory. Blocks, so use it only at startup.
-    ///
-    /// A log whose durable part is corrupt opens read-only. See [`Recovery::damage`] and
-    /// [`Log::discard_damaged`].
-    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<(Log, Recovery), OpenError> {
-        Self::open_unless(disk, dir, options, |_| false)
-    }
-
-    /// Like [`Log::open`], but a corrupt log opens like [`Log::open_read_only`], so that it can be repaired
-    /// and recovered again.
-    pub fn open_if_intact(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        options: Options,
-    ) -> Result<(Log, Recovery), OpenError> {
-        Self::open_unless(disk, dir, options, |report| report.corruption().is_some())
-    }
-
-    /// Like [`Log::open_if_intact`], but a missing log is only reported, as [`Recovery::fresh`]. If it were
-    /// created, the next start would take it for complete (R193).
-    pub fn open_existing(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        options: Options,
-    ) -> Result<(Log, Recovery), OpenError> {
-        Self::open_unless(disk, dir, options, |report| report.fresh || report.corruption().is_some())
-    }
-
-    fn open_unless(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        options: Options,
-        only_inspects: fn(&Recovery) -> bool,
-    ) -> Result<(Log, Recovery), OpenError> {
-        let at = |source| OpenError::Io { path: dir.to_owned(), source };
-        disk.create_dir(dir).map_err(at)?;
-        let mut recovered = recover(&*disk, dir, options.durability)?;
-        let report = recovered.report.clone();
-        if only_inspects(&report) {
-            return Ok((Log::closed(disk, dir, options, recovered), report));
-        }
-        // The `run` file is about to declare the watermark valid.
-        if recovered.needs_first_watermark {
-            disk.run(Watermark::default().replace_ops(dir)).map_err(at)?;
-        }
-        // Persist the loss suspicion before a write can destroy its evidence, and the run number before any
-        // segment uses it.
-        disk.run(recovered.run.replace_ops(dir)).map_err(at)?;
-        prepare_votes(&*disk, dir, &mut recovered).map_err(at)?;
-        if report.corruption().is_some() {
-            return Ok((Log::read_only(disk, dir, options, recovered), report));
-        }
-        recovered.rewrite_unsynced(&*disk).map_err(at)?;
-        let log = Log::start_writing(disk, dir, options, recovered).map_err(at)?;
-        Ok((log, report))
-    }
-
-    /// Recovers the log like [`Log::open`], for inspection only. Nothing on disk changes and all write
-    /// requests are rejected, so the next start sees the same state. Blocks.
-    pub fn open_read_only(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        options: Options,
-    ) -> Result<(Log, Recovery), OpenError> {
-        let recovered = recover(&*disk, dir, options.durability)?;
-        let report = recovered.report.clone();
-        Ok((Log::closed(disk, dir, options, recovered), report))
-    }
-
-    fn closed(disk: Arc<dyn Disk>, dir: &Path, options: Options, recovered: Recovered) -> Log {
-        let log = Log::read_only(disk, dir, options, recovered);
-        log.shared.state().closed = true;
-        log
-    }
-
-    /// Starts a new segment, whose start record cuts off anything after the recovered end of the log.
-    fn start_writing(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        options: Options,
-        recovered: Recovered,
-    ) -> io::Result<Log> {
-        let fresh = recovered.report.fresh;
-        let old_tail = recovered.segments.back().map(|old| (old.path.clone(), old.offset(recovered.end)));
-        let mut state = state_from_recovery(dir, options, recovered);
-        state.roll();
-        let Some(NextGroup { writer, group, context }) = state.take_next_group() else {
-            unreachable!("a group was just queued and none is in flight");
-        };
-        let (built, submitted) = build(writer, group, SubmitContext { sync: true, ..context });
-        disk.run(built.ops)?;
-        state.finish_group(submitted, Ok(()));
-        // The group has replaced the file that had the marks.
-        if let Some(marks) = commit_marks::write_op(&state.watermark_path, &state.shards) {
-            disk.run(vec![marks, Op::Sync { path: state.watermark_path.clone() }])?;
-        }
-        if let Some((path, len)) = old_tail {
-            state.segments.iter_mut().filter(|s| s.path == path).for_each(|s| s.file_bytes = len);
-            disk.run(vec![Op::SetLen { path, len }])?;
-        }
-        if fresh || state.run.durability != state.options.durability {
-            state.run.durability = state.options.durability;
-            state.run.newest_segment = state.segments.back().map_or(0, |segment| segment.id.number);
-            disk.run(state.run.replace_ops(dir))?;
-        }
-        // Spares from an earlier run may have a different segment size.
-        let (spares, segment_bytes) = (std::mem::take(&mut state.spares), state.options.segment_bytes);
-        for path in spares {
-            let is_whole = disk.len(&path)? == Some(segment_bytes) && state.spares.len() < SPARES_MAX;
-            state.next_spare = state.next_spare.max(spare_number(&path) + 1);
-            if is_whole { &mut state.spares } else { &mut state.orphans }.push(path);
-        }
-        let removals = state.take_removals();
-        disk.run(removal_ops(dir, &removals))?;
-        state.finish_removals(removals);
-        Ok(Log::new(disk, state))
-    }
-
-    fn new(disk: Arc<dyn Disk>, mut state: LogState) -> Log {
-        if let Some(writer) = &mut state.writer {
-            writer.stale_handles = vec![Votes::path(&state.dir).into(), Watermark::path(&state.dir)];
-        }
-        Log {
-            shared: Arc::new(Shared {
-                disk,
-                state: Mutex::new(state),
-                inline_writes: AtomicBool::new(false),
-                direct_io: AtomicBool::new(true),
-            }),
-        }
-    }
-
-    fn read_only(disk: Arc<dyn Disk>, dir: &Path, options: Options, recovered: Recovered) -> Log {
-        let damage = recovered.report.damage.clone();
-        let mut state = state_from_recovery(dir, options, recovered);
-        state.damage = damage;
-        state.keeps_orphans = true;
-        Log::new(disk, state)
-    }
-
     /// Allows small writes to execute on the calling thread, which saves thread wake-ups. Off by default. The
     /// disk may then stall the caller occasionally, so leave it off if other nodes wait for this node's
     /// heartbeats or votes (R20).
@@ -276,8 +134,9 @@ impl Log {
         self.append_with_checksums(shard, entries.into_iter().map(|entry| (entry, None)).collect(), done);
     }
 
-    /// Like [`Log::append`], but accepts precomputed CRC-32C checksums, which saves time for large payloads.
-    /// A wrong checksum shows up as corruption when the entry is read back.
+    /// Appends entries as [`Log::append`] does, with the CRC-32C of their payloads where the caller has it.
+    /// That saves time for large payloads. A wrong checksum shows up as corruption when the entry is read
+    /// back.
     pub fn append_with_checksums(
         &self,
         shard: ShardId,
@@ -336,8 +195,8 @@ impl Log {
         self.request(|state| state.save_vote(shard, vote, done));
     }
 
-    /// The latest vote of a shard. If [`Recovery::vote_lost`] is set, `None` does not prove that it never
-    /// voted.
+    /// The latest vote of a shard. If [`Recovery::vote_lost`](crate::Recovery::vote_lost) is set, `None` does
+    /// not prove that it never voted.
     pub fn vote(&self, shard: ShardId) -> Option<Bytes> {
         self.shared.state().votes.get(shard)
     }
@@ -389,7 +248,7 @@ impl Log {
         }
     }
 
-    /// Like [`Log::read`], but in steps, for callers that must not block for long.
+    /// Starts a [read](Log::read) that proceeds in steps, for callers that must not block for long.
     pub fn begin_read(&self, shard: ShardId, range: Range<u64>, max_bytes: usize) -> io::Result<PendingRead> {
         let read = self.shared.state().plan_read(shard, range.clone(), max_bytes)?;
         Ok(PendingRead {
@@ -408,8 +267,8 @@ impl Log {
     }
 
     /// Reports that the entries below `index` have been handed to apply. Until then they stay cached, up to 4
-    /// times [`Options::cache_bytes`], because they will be read again. If this is never called, all entries
-    /// count as released.
+    /// times [`Options::cache_bytes`](crate::Options::cache_bytes), because they will be read again. If this
+    /// is never called, all entries count as released.
     pub fn release(&self, shard: ShardId, index: u64) {
         self.shared.state().release(shard, index);
     }
@@ -466,26 +325,8 @@ impl Log {
     /// Under [`Durability::Always`] only the watermark needs it. Does nothing while the previous one is still
     /// running.
     pub fn sync_written(&self) {
-        let shared = self.shared.clone();
-        shared.write_commit_marks();
-        let Some((ops, sync)) = shared.state().begin_sync() else { return };
-        let begun = Instant::now();
-        let done = {
-            let shared = shared.clone();
-            move |result: io::Result<()>| {
-                {
-                    let mut state = shared.state();
-                    if sync.syncs_segment {
-                        state.stats.disk_time += begun.elapsed();
-                    }
-                    state.finish_sync(sync, outcome(result));
-                }
-                shared.submit();
-                shared.remove_obsolete_segments();
-                shared.run_completions();
-            }
-        };
-        shared.disk.submit(Queue::LogSync, ops, Box::new(done));
+        self.shared.write_commit_marks();
+        self.shared.sync_in_background();
     }
 
     /// Makes all earlier requests durable.
@@ -507,8 +348,9 @@ impl Log {
     }
 
     /// Discards everything after the intact prefix of a corrupt log and makes the log writable. The replicas
-    /// must catch up from their peers before they vote or acknowledge; [`Recovery::discarded`] is reported at
-    /// every start until [`Log::clear_suspicion`]. Does nothing if the log is not corrupt.
+    /// must catch up from their peers before they vote or acknowledge;
+    /// [`Recovery::discarded`](crate::Recovery::discarded) is reported at every start until
+    /// [`Log::clear_suspicion`]. Does nothing if the log is not corrupt.
     pub fn discard_damaged(&self, done: Completion) {
         self.request(|state| state.control(ControlOp::Discard, done));
     }
@@ -557,8 +399,8 @@ impl Log {
     /// Starts a new segment if this one is the last, so that log compaction can remove it.
     pub fn end_segment(&self, path: &Path) {
         self.request(|state| {
-            if state.segments.back().is_some_and(|last| *last.path == *path) && state.check_writable().is_ok()
-            {
+            let is_last = state.segments.back().is_some_and(|last| *last.path == *path);
+            if is_last && state.check_writable().is_ok() {
                 state.roll();
             }
             state.sync(Box::new(|_| ()));
@@ -604,213 +446,4 @@ impl Shared {
     fn state(&self) -> MutexGuard<'_, LogState> {
         self.state.lock().expect("nothing panics while holding the log's lock")
     }
-
-    /// Whether a file that is about to be reused was deleted or shortened. Using it would stop the log, and
-    /// with it a node whose memory may have the only copy of the data.
-    fn is_lost(&self, path: &Path, bytes: u64) -> bool {
-        self.disk.len(path).is_ok_and(|len| len.is_none_or(|len| len < bytes))
-    }
-
-    /// Creates the directory again if it was deleted.
-    fn restore_dir(&self, dir: &Path) {
-        if self.is_lost(dir, 0) {
-            let _next_operation_fails = self.disk.create_dir(dir);
-        }
-    }
-
-    /// Submits the next group, unless one is in flight.
-    fn submit(self: &Arc<Self>) {
-        loop {
-            let Some(NextGroup { writer, group, mut context }) = self.state().take_next_group() else {
-                return;
-            };
-            if group.roll.is_some() || group.control.is_some() {
-                self.restore_dir(&writer.dir);
-                context.prepared.take_if(|(number, _)| {
-                    self.is_lost(&path_of(&writer.dir, *number), writer.segment_bytes)
-                });
-            }
-            let (built, submitted) = build(writer, group, context);
-            if built.ops.is_empty() {
-                self.state().finish_group(submitted, Ok(()));
-                continue;
-            }
-            let (shared, begun) = (self.clone(), Instant::now());
-            let done = move |result: io::Result<()>| {
-                let next_segment = {
-                    let mut state = shared.state();
-                    state.stats.disk_time += begun.elapsed();
-                    state.finish_group(submitted, outcome(result));
-                    state.begin_prepare()
-                };
-                shared.submit();
-                if let Some((id, spare)) = next_segment {
-                    shared.preallocate_segment(id, spare);
-                }
-                shared.remove_obsolete_segments();
-                shared.run_completions();
-            };
-            if built.is_append && self.direct_io.load(Ordering::Relaxed) {
-                return self.disk.submit_append(built.ops, Box::new(done));
-            }
-            return match self.inline_writes.load(Ordering::Relaxed) {
-                true => self.disk.submit_inline(Queue::Log, built.ops, Box::new(done)),
-                false => self.disk.submit(Queue::Log, built.ops, Box::new(done)),
-            };
-        }
-    }
-
-    fn write_commit_marks(self: &Arc<Self>) {
-        let Some(ops) = self.state().begin_marks() else { return };
-        let shared = self.clone();
-        let done = move |result: io::Result<()>| {
-            shared.state().finish_marks(outcome(result));
-            shared.write_commit_marks();
-            shared.run_completions();
-        };
-        self.disk.submit(Queue::LogSync, ops, Box::new(done));
-    }
-
-    /// Preallocates the next segment on a background queue, because that can take as long as many appends.
-    fn preallocate_segment(self: &Arc<Self>, id: SegmentId, mut spare: Option<PathBuf>) {
-        let (dir, segment_bytes) = {
-            let state = self.state();
-            (state.dir.clone(), state.options.segment_bytes)
-        };
-        self.restore_dir(&dir);
-        let lost = spare.take_if(|spare| self.is_lost(spare, segment_bytes));
-        let is_recycled = spare.is_some();
-        let mut ops = match spare {
-            Some(spare) => recycle_ops(&dir, id, spare),
-            None => create_ops(&dir, id, segment_bytes),
-        };
-        ops.extend(lost.map(|path| Op::Remove { path }));
-        // From now on `Queue::Log` writes this file.
-        ops.push(Op::Close { path: id.path(&dir).into() });
-        let shared = self.clone();
-        let done = move |result: io::Result<()>| {
-            shared.state().finish_prepare(id, is_recycled, outcome(result));
-            shared.submit();
-            shared.run_completions();
-        };
-        self.disk.submit(Queue::LogSync, ops, Box::new(done));
-    }
-
-    /// Removes obsolete segments on a background queue, because that can be slow.
-    fn remove_obsolete_segments(self: &Arc<Self>) {
-        let mut removals = self.state().take_removals();
-        if removals.is_empty() {
-            return;
-        }
-        let dir = self.state().dir.clone();
-        self.restore_dir(&dir);
-        removals.spares.retain(|(segment, _)| !self.is_lost(segment, 0));
-        let ops = removal_ops(&dir, &removals);
-        let shared = self.clone();
-        let done = move |result: io::Result<()>| {
-            {
-                let mut state = shared.state();
-                match outcome(result) {
-                    Ok(()) => state.finish_removals(removals),
-                    Err(error) => state.fail(error),
-                }
-            }
-            shared.remove_obsolete_segments();
-            shared.run_completions();
-        };
-        self.disk.submit(Queue::Snapshot, ops, Box::new(done));
-    }
-
-    /// Runs completions in order, on one thread at a time. A completion may issue new requests.
-    fn run_completions(&self) {
-        if std::mem::replace(&mut self.state().delivering, true) {
-            return;
-        }
-        loop {
-            let (completions, outcome) = {
-                let mut state = self.state();
-                match state.ready.pop_front() {
-                    Some(ready) => ready,
-                    None => {
-                        state.delivering = false;
-                        return;
-                    }
-                }
-            };
-            for done in completions {
-                done(outcome.clone().map_err(|(kind, reason)| io::Error::new(kind, reason)));
-            }
-        }
-    }
-}
-
-fn outcome(result: io::Result<()>) -> Outcome {
-    result.map_err(|error| (error.kind(), error.to_string()))
-}
-
-fn build(mut writer: Writer, mut group: Group, mut context: SubmitContext) -> (GroupOps, InFlightGroup) {
-    let mut built = writer.build(&mut group, &mut context);
-    let (bytes, fsyncs) = (std::mem::take(&mut built.bytes), std::mem::take(&mut built.fsyncs));
-    let Group { control, completions, .. } = group;
-    (built, InFlightGroup { writer, control, run: context.run, completions, bytes, fsyncs })
-}
-
-fn removal_ops(dir: &Path, removals: &Removals) -> Vec<Op> {
-    let files = removals.files.iter().map(|path| Op::Remove { path: path.clone() });
-    let spares = removals.spares.iter().map(|(from, to)| Op::Rename { from: from.clone(), to: to.clone() });
-    let mut ops: Vec<Op> = files.chain(spares).collect();
-    if !ops.is_empty() {
-        ops.push(Op::SyncDir { path: dir.to_owned() });
-    }
-    ops
-}
-
-fn prepare_votes(disk: &dyn Disk, dir: &Path, recovered: &mut Recovered) -> io::Result<()> {
-    let path = Votes::path(dir);
-    if disk.len(&path)?.is_none() {
-        let sync = Op::Sync { path: path.clone().into() };
-        disk.run(vec![Op::Create { path, len: 0 }, sync, Op::SyncDir { path: dir.to_owned() }])?;
-    }
-    disk.run(std::mem::take(&mut recovered.vote_repair))
-}
-
-/// Builds the in-memory state from the result of recovery.
-fn state_from_recovery(dir: &Path, options: Options, recovered: Recovered) -> LogState {
-    let mut state = LogState::new(dir.to_owned(), options, recovered.run, recovered.votes);
-    state.segments = recovered.segments;
-    for location in recovered.shards.values().flat_map(Shard::locations) {
-        let segment = segment_of_in(&state.segments, location.lsn);
-        state.segments[segment].live += 1;
-    }
-    state.shards = recovered.shards;
-    (state.orphans, state.spares) = (recovered.orphans, recovered.spares);
-    state.next_number = recovered.next_number;
-    (state.end, state.written, state.durable) = (recovered.end, recovered.end, recovered.end);
-    let nothing = || Segment {
-        id: SegmentId { number: 0, run: 0 },
-        path: dir.into(),
-        start: recovered.end,
-        first: recovered.end,
-        live: 0,
-        dead_at: 0,
-        file_bytes: SEGMENT_HEADER_BYTES,
-    };
-    state.writer = Some(Writer {
-        dir: dir.to_owned(),
-        segment_bytes: state.options.segment_bytes,
-        segment: state.segments.back().cloned().unwrap_or_else(nothing),
-        end: recovered.end,
-        chain: recovered.chain,
-        unsynced: false,
-        is_recycled: false,
-        watermark: Watermark {
-            run: state.run.number,
-            votes: state.votes.shards(),
-            boot: boot_hash(&state.run.boot_id),
-            ..Watermark::default()
-        },
-        watermark_path: None,
-        stale_handles: Vec::new(),
-    });
-    state
 }
