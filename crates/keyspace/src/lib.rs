@@ -75,7 +75,7 @@ pub const STACK_BYTES: usize = 16 << 20;
 pub const IMPORT_KEY: &[u8] = b"quorate:import";
 
 pub use quorate_data::{error::CommandError, glob, level, number, random::Random, rdb, value::Value};
-pub use quorate_script::{LogLevel, LogLine};
+pub use quorate_script::{LogLevel, LogLine, embed_lua};
 
 pub use self::command::generic::dump::DumpedKey;
 pub use self::command::invoke::context::{ReadCtx, WriteCtx};

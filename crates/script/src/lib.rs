@@ -14,12 +14,14 @@
 //! | `fast_path` | the common cases of a run, of `redis.call` and of `cmsgpack.unpack`, on Lua's C API |
 //! | `libraries`, `math`, `power` | `cjson`, `cmsgpack`, `bit`, `struct`, string patterns, and deterministic math |
 //! | `args`, `errors`, `sha` | argument limits, error texts, and script digests |
+//! | [`embed`] | the Lua files from which a node builds its own scripts |
 
 mod args;
 mod budget;
 mod calls;
 mod collector;
 mod convert;
+pub mod embed;
 mod errors;
 mod fast_path;
 mod function_libraries;

@@ -8,17 +8,12 @@ use std::collections::BTreeSet;
 
 use quorate_data::types::stream::StreamId;
 
+use super::scripts::HAS_ANY;
 use crate::state::observers::psync_journal::Journal;
 use crate::state::timelines::deferred_effects::{
     Addition, Condition, DbKey, DeferredEffects, SKIPPED_PREFIX,
 };
 use crate::state::timelines::footprint::{Footprint, Observation, Usage};
-
-/// Adds its argument to the set. The set has no TTL, because an interrupted replay may resume at any time.
-pub(super) const SKIP: &[u8] = b"redis.call('SADD', KEYS[1], ARGV[1])";
-pub(super) const HAS_ANY: &[u8] =
-    b"for _, number in ipairs(ARGV) do if redis.call('SISMEMBER', KEYS[1], number) == 0 then return true end \
-      end return 0";
 
 impl DeferredEffects {
     /// The key of the set, in the database of the addition.
@@ -26,23 +21,27 @@ impl DeferredEffects {
         format!("{SKIPPED_PREFIX}{}", self.now_ms).as_bytes().into()
     }
 
-    /// Returns the number of a new addition.
+    /// Numbers an addition of the running write.
     pub(super) fn add(&mut self, db: usize) -> usize {
-        self.observations.push(Observation::Addition(self.additions.len()));
+        let number = self.additions.len();
+        self.observations.push(Observation::Addition(number));
         self.additions.push(Addition { db, is_guarded: false });
-        self.additions.len() - 1
+        number
     }
 
-    pub(super) fn add_entry(&mut self, at: &DbKey, id: StreamId) {
-        let number = self.add(at.0);
+    /// Numbers an entry that the running write has added to a stream.
+    pub(super) fn add_entry(&mut self, at @ (db, _): &DbKey, id: StreamId) {
+        let number = self.add(*db);
         self.added_entries.entry(at.clone()).or_default().insert(id, number);
     }
 
     /// Numbers a removal like an addition, so that the net change waits for its write.
     pub(super) fn add_removal(&mut self, write: &mut Footprint, at: DbKey) {
+        let (db, _) = at;
         let number = self.additions.len();
-        self.additions.push(Addition { db: at.0, is_guarded: false });
+        self.additions.push(Addition { db, is_guarded: false });
         self.removals.entry(at.clone()).or_default().push(number);
+
         write.additions.push(number);
         write.netted_keys.insert(at);
     }
@@ -53,12 +52,14 @@ impl DeferredEffects {
         for (at, _) in write.keys.iter().filter(|(_, key)| key.usage == Usage::Changes) {
             write.needs.extend(self.unfollowed_removals.remove(at).unwrap_or_default());
         }
+
+        // A write is withheld as a whole, so any of its numbers stands for it.
         for at in &write.netted_keys {
             self.unfollowed_removals.entry(at.clone()).or_default().extend(write.additions.last());
         }
     }
 
-    /// A write that has not ended may still get a condition.
+    /// Whether the target may skip an addition. A write that has not ended may still get a condition.
     pub(super) fn may_be_skipped(&self, number: usize) -> bool {
         number >= self.settled_additions || self.additions[number].is_guarded
     }
@@ -79,6 +80,7 @@ impl DeferredEffects {
 }
 
 impl Journal {
+    /// Writes the commands that delete the set in each database. They follow all net changes.
     pub(super) fn delete_skipped_sets(&mut self) {
         let key = self.deferred().skipped_key();
         let guarded = self.deferred().additions.iter().filter(|addition| addition.is_guarded);

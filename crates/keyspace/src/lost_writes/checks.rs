@@ -21,23 +21,6 @@ use crate::command::JsonWrite;
 use crate::psync::documents::{JsonLine, slices};
 use crate::state::keyspace::Keyspace;
 
-/// Defines the Lua function `is_unchanged` for the checks in a range of the arguments.
-macro_rules! is_unchanged {
-    () => {
-        "local function text_at(path) if path:sub(1, 1) == '$' then return redis.pcall('JSON.GET', KEYS[1], \
-         path) end if path == 'deletions' then return tostring(redis.pcall('CF.INFO', KEYS[1])[10]) end \
-         local space, numbers = path:find(' '), {} for _, part in ipairs(space and {redis.pcall(path:sub(1, \
-         space - 1), KEYS[1], path:sub(space + 1))} or redis.pcall(path, KEYS[1])) do if type(part) == \
-         'number' then numbers[#numbers + 1] = part end end return table.concat(numbers, ' ') end local \
-         function is_unchanged(first, last) for at = first, last, 3 do if ARGV[at + 2] == '' or not ARGV[at \
-         + 2]:find((redis.pcall('JSON.TYPE', KEYS[1], ARGV[at]) or {})[1] or 'none') then local text = \
-         text_at(ARGV[at]) if not ARGV[at + 1]:find(redis.sha1hex(type(text) == 'string' and text or '')) \
-         then return false end end end return true end "
-    };
-}
-
-pub(crate) use is_unchanged;
-
 /// A write with more checks has one for the whole document.
 const CHECKS_MAX: usize = 1000;
 /// A larger array element is recognized by the small ones among this many of its first items, so a write does
@@ -74,22 +57,30 @@ pub(super) fn check_reply(filter: &Value, line: &[&[u8]]) -> [Vec<u8>; 3] {
 /// Splits a path before each dot and bracket that is outside of brackets. Returns each part after what
 /// precedes it.
 fn segments(path: &[u8]) -> Vec<(&[u8], &[u8])> {
-    let (mut starts, mut quote, mut depth, mut bytes) = (Vec::new(), None, 0, path.iter().enumerate());
+    let mut starts = Vec::new();
+    let mut quote = None;
+    let mut depth = 0;
+
+    let mut bytes = path.iter().enumerate();
     while let Some((at, &byte)) = bytes.next() {
         match (quote, byte) {
             (Some(_), b'\\') => _ = bytes.next(),
             (Some(open), _) => quote = (open != byte).then_some(open),
-            (_, b'"' | b'\'') if depth > 0 => quote = Some(byte),
-            (_, b']') => depth -= 1,
-            (_, b'.' | b'[') => {
-                starts.extend((depth == 0 && !path[..at].ends_with(b".")).then_some(at));
+            (None, b'"' | b'\'') if depth > 0 => quote = Some(byte),
+            (None, b']') => depth -= 1,
+            (None, b'.' | b'[') => {
+                // `..` and `.[` each begin one segment.
+                if depth == 0 && !path[..at].ends_with(b".") {
+                    starts.push(at);
+                }
                 depth += i32::from(byte == b'[');
             }
-            _ => {}
+            (None, _) => {}
         }
     }
+
     starts.push(path.len());
-    starts.windows(2).map(|pair| path[..pair[1]].split_at(pair[0])).collect()
+    starts.array_windows().map(|&[start, end]| path[..end].split_at(start)).collect()
 }
 
 /// The segments that are indexes or slices, each after the path of its array.
@@ -112,6 +103,7 @@ fn identifying(element: Vec<u8>, old: Option<&Value>) -> Vec<Vec<u8>> {
         }
         _ => Vec::new(),
     };
+
     let small = items.iter().filter(|(_, item)| is_small(*item));
     let paths = Vec::from_iter(small.map(|(path, _)| [&element, &path[1..]].concat()));
     if paths.is_empty() { vec![element] } else { paths }
@@ -132,7 +124,8 @@ pub(crate) fn check(path: Vec<u8>, old: Option<&Value>, new: Option<&Value>) -> 
     counted_check(path, old, new, &Cell::new(0))
 }
 
-/// The same. Adds the length of the texts to `hashed_bytes`.
+/// The check that a path has its `old` values, or the `new` ones. Adds the length of their texts to
+/// `hashed_bytes`.
 fn counted_check(
     path: Vec<u8>,
     old: Option<&Value>,
@@ -155,7 +148,8 @@ fn merge_checks(
     new: Option<&Value>,
     hashed_bytes: &Cell<usize>,
 ) -> Vec<Vec<u8>> {
-    let (mut checks, mut parents) = (Vec::new(), BTreeSet::new());
+    let mut checks = Vec::new();
+    let mut parents = BTreeSet::new();
     for PathChange { names, change } in changes {
         if matches!(change, Change::Object) {
             let [path, sha, _] = counted_check(path_text(&slices(names)), old, None, hashed_bytes);
@@ -164,7 +158,10 @@ fn merge_checks(
         } else {
             checks.extend(counted_check(path_text(&slices(names)), old, new, hashed_bytes));
         }
-        if let Some((_, parent)) = names.split_last().filter(|(_, parent)| parents.insert(parent)) {
+
+        if let Some((_, parent)) = names.split_last()
+            && parents.insert(parent)
+        {
             checks.extend([path_text(&slices(parent)), Vec::new(), b"object".into()]);
         }
     }
@@ -179,25 +176,33 @@ impl JsonLine<'_> {
         let paths = self.paths();
         let number = |at: usize| self.args.get(at).and_then(|text| parse_i64(text)).unwrap_or(-1);
         let elements = |selector: &str| [&with_all_matches(paths[0]), selector.as_bytes()].concat();
+
         let mut all = match self.write {
             Increment | Multiply | AppendText | Append | Insert => Vec::new(),
             Pop => {
-                let (exact, nearest) =
-                    (elements(&format!("[{}]", number(3))), if number(3) < 0 { "[0]" } else { "[-1]" });
+                // An index beyond an end pops the element at that end.
+                let index = number(3);
+                let exact = elements(&format!("[{index}]"));
+                let nearest = if index < 0 { "[0]" } else { "[-1]" };
                 vec![if text_at(old, &exact).len() > "[]".len() { exact } else { elements(nearest) }]
             }
             Trim => {
-                let front = (number(3) != 0).then(|| format!("[:{}]", number(3)));
-                let back = (number(4) != -1).then(|| format!("[{}:]", number(4).saturating_add(1)));
+                let start = number(3);
+                let stop = number(4);
+                let front = (start != 0).then(|| format!("[:{start}]"));
+                let back = (stop != -1).then(|| format!("[{}:]", stop.saturating_add(1)));
                 front.iter().chain(&back).map(|selector| elements(selector)).collect()
             }
             Set | SetMany | Merge | Delete | Clear | Toggle => {
                 paths.iter().map(|path| with_all_matches(path)).collect()
             }
         };
+
+        // The target may have another element at a position.
         for path in paths.iter().take(CHECKS_MAX).map(|path| with_all_matches(path)) {
             all.extend(positions(&path).flat_map(|(array, index)| identifying([array, index].concat(), old)));
         }
+
         all.sort_unstable();
         all.dedup();
         if all.len() > CHECKS_MAX { vec![b"$".to_vec()] } else { all }
@@ -216,6 +221,7 @@ impl JsonLine<'_> {
         {
             return merge_checks(&changes, old, new, hashed_bytes);
         }
+
         // The client may have repeated the write at the target.
         let repeated =
             new.filter(|_| matches!(self.write, JsonWrite::Set | JsonWrite::SetMany | JsonWrite::Merge));

@@ -7,72 +7,49 @@ use quorate_data::types::queue::{Job, State};
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
-use super::checks::is_unchanged;
 use super::commands::Cause;
 use super::keys::KeyChange;
-use super::streams::PRELUDE;
+use super::scripts::{EQUALS, HAS, IS_AT, IS_OPEN, LACKS, PASSES_CHECKS};
 use super::strings::text_of;
 use crate::command::{Change, Options};
 use crate::psync::documents::slices;
 use crate::state::observers::psync_journal::Journal;
 use crate::state::timelines::deferred_effects::{Condition, DeferredEffects};
 
-/// The arguments are a command, without its key, that must return 0.
-const LACKS: &[u8] = b"return redis.pcall(ARGV[1], KEYS[1], unpack(ARGV, 2)) == 0";
-/// The start of the next three scripts, whose first argument is an expiry time or 0.
-const EXPIRED: &[u8] = b"local now = redis.call('TIME') \
-    local expired = ARGV[1] ~= '0' and now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) ";
-/// The other arguments are a command, without its key, that must find something.
-const HAS: &[u8] = b"local found = redis.pcall(ARGV[2], KEYS[1], unpack(ARGV, 3)) \
-    return expired or type(found) == 'number' and (found > 0 or ARGV[2] == 'LPOS')";
-/// The other arguments are checks.
-const SAME_PATHS: &str = concat!(
-    is_unchanged!(),
-    "return is_unchanged(2, #ARGV) or expired and redis.call('EXISTS', KEYS[1]) == 0"
-);
-/// The other argument is the SHA-1 of the string.
-const EQUALS: &[u8] = b"local text = redis.pcall('GET', KEYS[1]) \
-    if type(text) == 'string' then return redis.sha1hex(text) == ARGV[2] end return expired and not text";
-/// The arguments are the UID or ID of a job, its number of attempts, its due time or nothing, and its ID.
-const IS_OPEN: &[u8] = b"local job = redis.pcall('QINFO', KEYS[1], 'ID', ARGV[1]) return job and field(job, \
-     'id') == ARGV[4] and field(job, 'tries') == tonumber(ARGV[2]) and field(job, 'state') ~= 'done' and \
-     (ARGV[3] == '' or field(job, 'due-ms') == tonumber(ARGV[3]))";
-/// The arguments are a consumer group, its position, and optionally an entry that must exist.
-const IS_AT: &[u8] = b"return position(ARGV[1]) == ARGV[2] and (not ARGV[3] or #redis.call('XRANGE', \
-     KEYS[1], ARGV[3], ARGV[3]) > 0)";
-
 impl KeyChange<'_> {
-    fn condition(&self, source: &[&[u8]], args: &[&[u8]]) -> Condition {
+    /// The condition that a script returns true for this key.
+    fn condition(&self, source: &[u8], args: &[&[u8]]) -> Condition {
         Condition {
             at: Some(self.at.clone()),
-            source: source.concat(),
+            source: source.to_vec(),
             args: args.iter().map(|arg| arg.to_vec()).collect(),
         }
     }
 
+    /// The condition that the key passes checks, or has expired at `expiry_ms`. `None` without checks.
     pub(super) fn passes(&self, checks: &[Vec<u8>], expiry_ms: u64) -> Option<Condition> {
         let expiry = expiry_ms.to_string();
         let args = [vec![expiry.as_bytes()], slices(checks)].concat();
-        (!checks.is_empty()).then(|| self.condition(&[EXPIRED, SAME_PATHS.as_bytes()], &args))
+        (!checks.is_empty()).then(|| self.condition(PASSES_CHECKS, &args))
     }
 
-    fn is_missing(&self) -> Condition {
-        self.condition(&[LACKS], &[b"EXISTS"])
+    /// The condition that the key is missing, if it was missing before the command.
+    fn is_still_missing(&self) -> Option<Condition> {
+        (!self.old.existed).then(|| self.condition(LACKS, &[b"EXISTS"]))
     }
 
+    /// The condition that a command finds the key or its member, or that one of them has expired since.
     fn has(&self, command: &str, member: Option<&[u8]>) -> Condition {
-        let member_ms = self.old.value.as_ref().zip(member).and_then(|(old, member)| old.expiry_of(member));
-        let expiry =
-            member_ms.into_iter().chain([self.old.expiry_ms]).filter(|ms| *ms > 0).min().unwrap_or(0);
-        self.condition(
-            &[EXPIRED, HAS],
-            &[&[expiry.to_string().as_bytes(), command.as_bytes()], member.as_slice()].concat(),
-        )
+        let member_ms = self.old_value().zip(member).and_then(|(old, member)| old.expiry_of(member));
+        let first_ms = member_ms.into_iter().chain([self.old.expiry_ms]).filter(|ms| *ms > 0).min();
+        let expiry = first_ms.unwrap_or(0).to_string();
+        self.condition(HAS, &[&[expiry.as_bytes(), command.as_bytes()], member.as_slice()].concat())
     }
 
+    /// The condition that the key has its old value, if that was a string.
     fn has_old_string(&self) -> Option<Condition> {
-        let sha = Sha::of(&text_of(self.values().0)?).to_string();
-        Some(self.condition(&[EXPIRED, EQUALS], &[self.old.expiry_ms.to_string().as_bytes(), sha.as_bytes()]))
+        let sha = Sha::of(&text_of(self.old_value())?).to_string();
+        Some(self.condition(EQUALS, &[self.old.expiry_ms.to_string().as_bytes(), sha.as_bytes()]))
     }
 }
 
@@ -89,15 +66,16 @@ impl Cause<'_> {
         words.iter().copied().skip(1).step_by(2).take(count as usize)
     }
 
+    /// Whether the command has an option, or its name implies it.
     pub(super) fn has_option(&self, name: &str) -> bool {
-        matches!(self.effects.options, Options::Implied(option) if option == name)
-            || self.option_at(name).is_some()
+        let is_implied = matches!(self.effects.options, Options::Implied(option) if option == name);
+        is_implied || self.option_at(name).is_some()
     }
 
     /// Whether the command creates a string only if the key is missing.
     pub(super) fn is_set_nx(&self) -> bool {
         self.effects.change == Change::SetIfMissing
-            || self.effects.change == Change::Set && self.has_option("NX")
+            || (self.effects.change == Change::Set && self.has_option("NX"))
     }
 
     /// Whether the command depends on the value of a string.
@@ -107,35 +85,40 @@ impl Cause<'_> {
 
     /// The conditions of the command on one of its keys, except those that its effects state themselves.
     pub(super) fn conditions(&self, change: &KeyChange<'_>) -> Vec<Condition> {
-        let (old, is_source) = (change.values().0, self.args.get(1) == Some(&&*change.at.1));
-        let if_new = || (!change.old.existed).then(|| change.is_missing());
-        Vec::from_iter(match self.effects.change {
-            _ if self.has_option("FNX") => {
-                return self.fields().map(|field| change.condition(&[LACKS], &[b"HEXISTS", field])).collect();
+        if self.has_option("FNX") {
+            self.fields().map(|field| change.condition(LACKS, &[b"HEXISTS", field])).collect()
+        } else if self.has_option("FXX") {
+            self.fields().map(|field| change.has("HEXISTS", Some(field))).collect()
+        } else {
+            Vec::from_iter(self.condition_on_key(change))
+        }
+    }
+
+    /// The condition of a command that has none on fields.
+    fn condition_on_key(&self, change: &KeyChange<'_>) -> Option<Condition> {
+        let old = change.old_value();
+        let is_source = self.args.get(1) == Some(&change.key());
+
+        match self.effects.change {
+            Change::Set | Change::SetMany if self.has_option("XX") => {
+                // The file does not create these if they are overwritten.
+                let was_deferred = matches!(old, Some(Value::Stream(_) | Value::Queue(_) | Value::Lock(_)));
+                (!was_deferred).then(|| change.has("EXISTS", None))
             }
-            _ if self.has_option("FXX") => {
-                return self.fields().map(|field| change.has("HEXISTS", Some(field))).collect();
-            }
-            // The file does not create these if they are overwritten.
-            Change::Set | Change::SetMany
-                if matches!(old, Some(Value::Stream(_) | Value::Queue(_) | Value::Lock(_)))
-                    && self.has_option("XX") =>
-            {
-                None
-            }
-            Change::Set | Change::SetMany if self.has_option("XX") => Some(change.has("EXISTS", None)),
             Change::Set if self.compares() || self.has_option("IFTOKEN") => {
-                change.has_old_string().or_else(if_new)
+                change.has_old_string().or_else(|| change.is_still_missing())
             }
-            Change::SetMany if self.has_option("NX") => if_new(),
-            Change::Create | Change::Restore if !self.has_option("REPLACE") => if_new(),
+            Change::SetMany if self.has_option("NX") => change.is_still_missing(),
+            Change::Create | Change::Restore if !self.has_option("REPLACE") => change.is_still_missing(),
+
+            // If the target has taken the element from its source too, a move would duplicate it.
             Change::MoveMember if is_source => Some(change.has("SISMEMBER", Some(self.args[3]))),
             _ if is_source && let (from, Some(_)) = self.effects.ends.of(self.args) => match old {
                 Some(Value::List(list)) => Some(change.has("LPOS", list.peek(from))),
                 _ => None,
             },
             _ => None,
-        })
+        }
     }
 }
 
@@ -149,15 +132,13 @@ impl Journal {
                 Vec::from_iter(new.changed_jobs(old).into_iter().filter_map(addition))
             }
             (Change::AdvanceGroup, (Some(Value::Stream(old)), Some(Value::Stream(new)))) => {
-                let [from, to] = [old, new].map(|stream| {
-                    stream.group(cause.args[3]).map(|group| group.last_id()).unwrap_or_default()
-                });
-                let entries = deferred
-                    .added_entries
-                    .get(change.at)
-                    .into_iter()
-                    .flat_map(|ids| ids.range(from..=to.max(from)));
-                entries.filter(|(id, _)| **id > from).map(|(_, addition)| *addition).collect()
+                let group = cause.args[3];
+                let [from, to] = [old, new]
+                    .map(|stream| stream.group(group).map(|group| group.last_id()).unwrap_or_default());
+
+                let Some(added) = deferred.added_entries.get(change.at) else { return };
+                let passed = added.range(from..=to.max(from)).filter(|(id, _)| **id > from);
+                passed.map(|(_, addition)| *addition).collect()
             }
             _ => return,
         };
@@ -169,26 +150,28 @@ impl DeferredEffects {
     /// Notes the acknowledgement of a job or of entries that the target has too, and may have given to
     /// another consumer.
     pub(super) fn note_acknowledgement(&mut self, cause: &Cause<'_>, change: &KeyChange<'_>) {
+        // Before its first change, a stream has only entries that the target has too.
         if let (old, Some(Value::Stream(_))) = change.values() {
             let last = old.and_then(|old| old.as_stream().ok()).map(|old| old.last_id());
             self.shared_ids.entry(change.at.clone()).or_insert(last.unwrap_or_default());
         }
+
+        // Outside of a transaction or a script, no other effect depends on an acknowledgement.
+        if self.acknowledgements.is_none() {
+            return;
+        }
         let mut conditions = match (cause.effects.change, change.values()) {
-            _ if self.acknowledgements.is_none() => return,
             (Change::FinishJobs, (Some(Value::Queue(old)), Some(Value::Queue(new)))) => {
                 let was_claimed = |number: &u64| {
                     old.job(*number).is_some_and(|job| matches!(job.state, State::Claimed { .. }))
                 };
-                Vec::from_iter(
-                    new.changed_jobs(old)
-                        .into_iter()
-                        .filter(was_claimed)
-                        .map(|number| self.open_job(change, number)),
-                )
+                let finished = new.changed_jobs(old).into_iter().filter(was_claimed);
+                finished.map(|number| self.open_job(change, number)).collect()
             }
             (Change::AdvanceGroup, _) => vec![self.unmoved_group(change, cause.args[3])],
             _ => return,
         };
+
         // A key with a TTL may be missing during the replay.
         if change.old.expiry_ms > 0 {
             conditions.push(None);
@@ -196,43 +179,55 @@ impl DeferredEffects {
         self.acknowledgements.get_or_insert_default().extend(conditions);
     }
 
+    /// The condition that the target has not processed a job. `None` if no script could tell.
     pub(super) fn open_job(&self, change: &KeyChange<'_>, number: u64) -> Option<Condition> {
         let changed = self.queues.get(change.at).filter(|queue| queue.expiry_ms == 0)?;
         let Some((base, job)) = changed.base.as_ref().and_then(|base| Some((base, base.job(number)?))) else {
+            // A lost write has added it, so the target has it only from a retry of that write.
             return self.unless_skipped(changed.additions.get(&number));
         };
+
         // The target may have a later job with the same ID.
         let has_uid = self.has_job_uids && !self.written_jobs.contains(&(number, job.name.clone()));
         let lookup = if has_uid { Job::uid(number).into_bytes() } else { job.id() };
         let is_unambiguous = job.saga.is_none()
             && job.schedule.is_empty()
             && (has_uid || base.resolve_id(&job.id()) == [job.number]);
+        if !is_unambiguous {
+            return None;
+        }
+
         // The redelivery of an unstarted claim changes only the due time.
         let due_ms = job.request.map(|_| job.due_ms.to_string()).unwrap_or_default();
-        is_unambiguous.then(|| {
-            change.condition(
-                &[PRELUDE, IS_OPEN],
-                &[&lookup, job.tries.to_string().as_bytes(), due_ms.as_bytes(), &job.id()],
-            )
-        })
+        let tries = job.tries.to_string();
+        Some(change.condition(IS_OPEN, &[&lookup, tries.as_bytes(), due_ms.as_bytes(), &job.id()]))
     }
 
+    /// The condition that the target has not consumed the entries that a group has passed. `None` if no
+    /// script could tell.
     fn unmoved_group(&self, change: &KeyChange<'_>, group: &[u8]) -> Option<Condition> {
         let position_in = |stream: Option<&Value>| Some(stream?.as_stream().ok()?.group(group)?.last_id());
-        let (from, to) = (position_in(change.values().0)?, position_in(change.values().1)?);
+        let from = position_in(change.old_value())?;
+        let to = position_in(change.new_value())?;
+        let last_shared = self.shared_ids[change.at];
+
         let Some(base) = self.streams.get(change.at) else {
             // The target captures the replayed changes under new IDs, and delivers them again.
-            let lost = (to > self.shared_ids[change.at]).then(|| to.to_string());
+            let lost = (to > last_shared).then(|| to.to_string());
             let from = from.to_string();
             let args = [group, from.as_bytes()].into_iter().chain(lost.as_ref().map(String::as_bytes));
-            return Some(change.condition(&[PRELUDE, IS_AT], &Vec::from_iter(args)));
+            return Some(change.condition(IS_AT, &Vec::from_iter(args)));
         };
-        if from >= self.shared_ids[change.at] && from < to {
+
+        // Lost writes have added all these entries, so the target has them only from retries.
+        if from >= last_shared && from < to {
             let entries = self.added_entries.get(change.at)?.range(from.next()?..=to);
             return self.unless_skipped(entries.map(|(_, number)| number));
         }
+
+        // The move of the group is deferred, so the target still has the position of the base.
         let base = base.as_ref()?.as_stream().ok()?;
         let position = base.group(group).filter(|_| to <= base.last_id())?.last_id().to_string();
-        Some(change.condition(&[PRELUDE, IS_AT], &[group, position.as_bytes()]))
+        Some(change.condition(IS_AT, &[group, position.as_bytes()]))
     }
 }

@@ -19,6 +19,7 @@ pub(super) const MISSING: &str = "missing";
 /// A lock has no payload. Its expiry time tells it from other locks.
 pub(super) const LOCK_DIGEST: u64 = 0;
 
+/// Hashes parts in their order.
 fn chain(seed: u64, parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u64 {
     parts.into_iter().fold(seed, |hash, part| xxh3_64_with_seed(part.as_ref(), hash))
 }
@@ -32,6 +33,7 @@ pub(super) fn digest(value: &Value) -> u64 {
     match value {
         Value::String(text) => chain(kind, [text.bytes(&mut scratch)]),
         Value::List(list) => chain(kind, list.iter_from(0)),
+        // XOR makes the digest independent of the order of the members.
         Value::Hash(hash) => hash.iter().fold(kind, |sum, (field, text)| sum ^ member(field, text)),
         Value::Set(set) => set.iter().fold(kind, |sum, name| sum ^ member(name.bytes(&mut scratch), b"")),
         // Adding 0 removes the sign of -0.
@@ -64,6 +66,7 @@ pub(super) fn shortened(bytes: &[u8]) -> String {
     format!("{}{}", shown.escape_ascii(), if shown.len() < bytes.len() { "..." } else { "" })
 }
 
+/// The size of a collection, and its first elements.
 fn elements(count: usize, all: impl Iterator<Item = String>) -> String {
     let shown = Vec::from_iter(all.take(SHOWN_ELEMENTS)).join(", ");
     format!("of {count} [{shown}{}]", if count > SHOWN_ELEMENTS { ", ..." } else { "" })
@@ -101,6 +104,7 @@ impl Base {
 }
 
 impl Keyspace {
+    /// The base of a key that has this value and expiry time.
     pub(crate) fn base_of(&self, value: Option<&Value>, expiry_ms: u64) -> Base {
         match value {
             None => Base::Missing,
@@ -111,11 +115,13 @@ impl Keyspace {
         }
     }
 
+    /// The base of a key as it is now. An expired key is missing.
     pub(crate) fn current_base(&self, db: usize, key: &[u8]) -> Base {
         let record = self.live(db, self.hash(key), key);
         record.map_or(Base::Missing, |record| self.base_of(Some(&record.value), record.expire_at_ms()))
     }
 
+    /// The [`preview`] of a key as it is now.
     pub(crate) fn preview_of(&self, db: usize, key: &[u8]) -> String {
         let record = self.live(db, self.hash(key), key);
         record.map_or_else(|| MISSING.into(), |record| preview(&record.value, record.expire_at_ms()))

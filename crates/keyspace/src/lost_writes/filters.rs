@@ -22,16 +22,21 @@ fn split_items<'a, 'b>(args: &'a [&'b [u8]]) -> (&'a [&'b [u8]], &'a [&'b [u8]])
 /// One byte for each item of CF.INSERT, which is 1 if it did not fit.
 fn refusals(mut filter: Cuckoo, args: &[&[u8]], skips_known: bool) -> Vec<u8> {
     let mut budget = Budget::new(args.len());
-    let mut fits = |item| {
-        skips_known && filter.count(item) > 0
-            || filter
-                .plan(item, &mut budget)
-                .ok()
-                .flatten()
-                .map(|insertion| filter.insert(insertion))
-                .is_some()
-    };
-    split_items(args).1.iter().map(|item| u8::from(!fits(Item::of(item)))).collect()
+    let (_, items) = split_items(args);
+
+    let mut refusals = Vec::with_capacity(items.len());
+    for item in items.iter().map(|item| Item::of(item)) {
+        let fits = if skips_known && filter.count(item) > 0 {
+            true
+        } else if let Ok(Some(insertion)) = filter.plan(item, &mut budget) {
+            filter.insert(insertion);
+            true
+        } else {
+            false
+        };
+        refusals.push(u8::from(!fits));
+    }
+    refusals
 }
 
 impl FilterWrite {
@@ -44,15 +49,14 @@ impl FilterWrite {
             // another.
             (Self::Delete, Some(old @ Value::Cuckoo(filter)), _) => {
                 let sha = Sha::of(filter.header().deletions.to_string().as_bytes()).to_string();
-                [check_reply(old, &[b"CF.COUNT", args[2]]), [b"deletions".into(), sha.into(), Vec::new()]]
-                    .concat()
+                let deletions = [b"deletions".into(), sha.into(), Vec::new()];
+                [check_reply(old, &[b"CF.COUNT", args[2]]), deletions].concat()
             }
-            (Self::Insert { skips_known }, Some(Value::Cuckoo(old)), Some(Value::Cuckoo(new)))
-                if old.header().expansion == 0
-                    && new.header().items.wrapping_sub(old.header().items)
-                        != split_items(args).1.len() as u64 =>
-            {
-                vec![refusals(Cuckoo::clone(old), args, skips_known)]
+            (Self::Insert { skips_known }, Some(Value::Cuckoo(old)), Some(Value::Cuckoo(new))) => {
+                let (_, items) = split_items(args);
+                let has_all = new.header().items.wrapping_sub(old.header().items) == items.len() as u64;
+                let may_have_refused = old.header().expansion == 0 && !has_all;
+                Vec::from_iter(may_have_refused.then(|| refusals(Cuckoo::clone(old), args, skips_known)))
             }
             _ => Vec::new(),
         }
@@ -63,19 +67,20 @@ impl FilterWrite {
         let line = |head: &[&[u8]], rest: &[&[u8]]| {
             Words::from_iter(head.iter().chain(rest).map(|word| word.to_vec()))
         };
+
         match (self, args) {
+            // The client was told that the refused items are not in the filter.
             (Self::Insert { .. }, _) => {
-                let ((head, items), refused) = (split_items(args), facts.concat());
+                let (head, items) = split_items(args);
+                let refused = facts.concat();
                 let accepted = (0..items.len()).filter(|at| refused.get(*at) != Some(&1)).map(|at| items[at]);
-                (
-                    Vec::new(),
-                    Vec::from_iter(accepted)
-                        .chunks(SCRIPT_ARGS_MAX / 2)
-                        .map(|items| line(head, items))
-                        .collect(),
-                )
+                let accepted = Vec::from_iter(accepted);
+
+                let lines = accepted.chunks(SCRIPT_ARGS_MAX / 2).map(|items| line(head, items));
+                (Vec::new(), lines.collect())
             }
             (Self::Load, [_, _, cursor, bytes]) if bytes.len() > CHUNK_BYTES_MAX => {
+                // A cursor is the position after its chunk.
                 let mut cursor = parse_i64(cursor).unwrap_or(0) - bytes.len() as i64;
                 let lines = bytes.chunks(CHUNK_BYTES_MAX).map(|part| {
                     cursor += part.len() as i64;

@@ -6,39 +6,26 @@
 
 use std::collections::BTreeSet;
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_resp::{Decoder, Limits};
 
-use super::additions::SKIP;
+use super::scripts::{REPORT_TOO_LARGE, RUN_STEPS, SKIP};
 use super::{SCRIPT_ARGS_MAX, SCRIPT_BYTES_MAX, fits_script};
 use crate::command::routing::keys_of;
 use crate::command::{Flags, named};
 use crate::psync::translate::KeyWriter;
 use crate::state::keyspace::Keyspace;
 use crate::state::observers::psync_journal::{Journal, JournalEvent, Line};
-use crate::state::timelines::deferred_effects::{Condition, Fallback, Mark, SKIPPED_PREFIX};
+use crate::state::timelines::deferred_effects::{Condition, DeferredEffects, Fallback, Mark, SKIPPED_PREFIX};
 
-/// Follows the table `f` of functions. Each step has the number of its words, and is a command, `ELSE`, or
-/// `IF`, `OR` or `CALL` with a function, keys and arguments. An `OR` that holds satisfies the `IF` after it.
-/// As in a transaction, a failed step does not stop the others.
-pub(super) const RUN_STEPS: &[u8] = b"local at, failure, skips, holds = 1 while ARGV[at] do local verb, \
-     last, reply, ok = ARGV[at + 1], at + ARGV[at] if verb == 'ELSE' then skips = not skips elseif skips or \
-     verb == 'IF' and holds then elseif verb == 'IF' or verb == 'OR' or verb == 'CALL' then local keys = at \
-     + 3 + ARGV[at + 3] ok, reply = pcall(f[ARGV[at + 2] + 0], {unpack(ARGV, at + 4, keys)}, {unpack(ARGV, \
-     keys + 1, last)}) if not ok and type(reply) ~= 'table' then reply = redis.error_reply(reply) end if \
-     verb == 'OR' then holds = holds or reply == true elseif verb == 'IF' and reply ~= true then skips = \
-     true reply = reply or redis.error_reply('CONFLICT a lost write was skipped, because this key has \
-     changed: ' .. ARGV[at + 4]:sub(1, 200):gsub('%c', '?')) end else reply = redis.pcall(unpack(ARGV, at + \
-     1, last)) end if type(reply) == 'table' and reply.err then failure = failure or reply end at = last + 1 \
-     end return failure";
+/// Begins the script: its table of functions, which [`RUN_STEPS`] follows. Released files have these bytes.
 pub(super) const SCRIPT_START: &[u8] = b"local f = {";
+/// Begins each function of that table. The parameters let the source of any script be its body.
 pub(super) const FUNCTION_START: &[u8] = b"function(KEYS, ARGV) ";
 /// The most arguments of the script.
 const WORDS_MAX: usize = 200_000;
 /// The commands for a retried request may exceed its effects by this many bytes.
 pub(super) const RETRY_BYTES_MAX: usize = 1 << 20;
-const TOO_LARGE: &[u8] = b"return redis.error_reply('CONFLICT a retried request is too large to reconcile \
-     with this key: ' .. ARGV[1]:sub(1, 200):gsub('%c', '?'))";
 
 /// When a write is applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,13 +38,17 @@ pub(super) enum Guard {
     Retry,
 }
 
-/// The script for one write, while it is built.
+/// The script for one write, while it is built. `lua/run_steps.lua` describes its steps.
 #[derive(Clone, Default)]
 struct GuardedScript {
+    /// The sources of the conditions, and of the effects that are scripts.
     functions: Vec<Vec<u8>>,
+    /// The words of each step, after their number.
     steps: Vec<Vec<u8>>,
     keys: BTreeSet<Vec<u8>>,
+    /// The database that the steps so far have selected.
     db: usize,
+    /// A step has more words than a script can pass to a command.
     has_long_step: bool,
     /// The commands without keys that scripts may not call, such as ACL SETUSER. They follow the script, and
     /// have no condition.
@@ -72,26 +63,51 @@ impl GuardedScript {
     }
 
     fn select(&mut self, db: usize) {
-        if std::mem::replace(&mut self.db, db) != db {
+        if self.db != db {
+            self.db = db;
             self.step(&[b"SELECT", db.to_string().as_bytes()]);
         }
     }
 
-    /// `args` start with the number of keys, as those of EVAL do.
+    /// Adds a step that calls a script. `args` start with the number of keys, as those of EVAL do.
     fn call(&mut self, verb: &[u8], source: &[u8], args: &[&[u8]]) {
-        let index = self.functions.iter().position(|known| known == source).unwrap_or_else(|| {
-            self.functions.push(source.to_vec());
-            self.functions.len() - 1
-        });
+        let index = match self.functions.iter().position(|known| known == source) {
+            Some(index) => index,
+            None => {
+                self.functions.push(source.to_vec());
+                self.functions.len() - 1
+            }
+        };
+        // Lua counts from 1.
         self.step(&[&[verb, (index + 1).to_string().as_bytes()], args].concat());
     }
 
-    /// `None` if the command can run neither in the script nor after it.
+    /// Adds the steps that skip all further ones unless the conditions hold.
+    fn check(&mut self, kind: Guard, conditions: &[Condition]) {
+        for (Condition { at, source, args }, count) in conditions.iter().zip(1..) {
+            let mut words: Vec<&[u8]> = vec![b"0"];
+            if let Some((db, key)) = at {
+                self.select(*db);
+                self.keys.insert(key.to_vec());
+                words = vec![b"1", key];
+            }
+            words.extend(args.iter().map(Vec::as_slice));
+
+            let has_alternative = kind == Guard::Any && count < conditions.len();
+            self.call(if has_alternative { b"OR" } else { b"IF" }, source, &words);
+        }
+    }
+
+    /// Adds a command. `None` if it can run neither in the script nor after it.
     fn effect(&mut self, line: &Line) -> Option<()> {
+        if !fits_script(&[&line.bytes]) {
+            return None;
+        }
         let mut decoder = Decoder::new(Limits::default());
-        decoder.feed(Some(&line.bytes).filter(|bytes| fits_script(&[bytes]))?);
+        decoder.feed(&line.bytes);
         let request = decoder.next().ok()??;
         let words = Vec::from_iter(request.iter());
+
         self.select(line.db);
         self.keys.extend(keys_of(&words).map(<[u8]>::to_vec));
         match &words[..] {
@@ -103,18 +119,87 @@ impl GuardedScript {
         Some(())
     }
 
+    /// Adds the commands of events. Returns false at the first that does not fit.
+    fn effects(&mut self, events: &[JournalEvent]) -> bool {
+        events.iter().all(|event| matches!(event, JournalEvent::Command(line) if self.effect(line).is_some()))
+    }
+
+    /// Begins the steps for the case that the write is skipped. The script has begun in the database `db`.
+    fn begin_else(&mut self, db: usize, conditions: &[Condition]) {
+        debug_assert_eq!(self.db, db, "the effects end in the database of the script");
+        self.step(&[b"ELSE"]);
+
+        // A condition that fails leaves its own database selected.
+        let mut keys = conditions.iter().flat_map(|condition| &condition.at);
+        if keys.any(|(other_db, _)| *other_db != db) {
+            self.step(&[b"SELECT", db.to_string().as_bytes()]);
+        }
+    }
+
+    /// Adds the steps that note the additions from `first` on as skipped, so that the net change of their
+    /// queue or stream leaves them out.
+    fn skip_additions(&mut self, deferred: &mut DeferredEffects, first: usize) {
+        let skipped = deferred.skipped_key();
+        for (number, addition) in deferred.additions.iter_mut().enumerate().skip(first) {
+            addition.is_guarded = true;
+            self.select(addition.db);
+            self.call(b"CALL", SKIP, &[b"1", &skipped, number.to_string().as_bytes()]);
+            self.keys.insert(skipped.to_vec());
+        }
+    }
+
+    /// Adds the commands that run although the write is skipped. Returns false if one that every skip needs
+    /// does not fit. Those for a retried request are optional: a conflict is reported in their place.
+    fn fall_back(&mut self, kind: Guard, fallbacks: &[Fallback], effect_bytes: usize) -> bool {
+        let for_retry = fallbacks.iter().find(|fallback| kind == Guard::Retry && fallback.is_for_retry);
+        // All commands keep their order, so the script with both kinds starts from a copy.
+        let complete =
+            for_retry.map(|fallback| (self.clone(), first_key(&fallback.line).unwrap_or_default()));
+
+        let mut has_needed = true;
+        for fallback in fallbacks.iter().filter(|fallback| !fallback.is_for_retry) {
+            has_needed &= self.effect(&fallback.line).is_some();
+        }
+
+        if let Some((mut complete, key)) = complete {
+            let fits =
+                fallbacks.iter().all(|fallback| complete.effect(&fallback.line).is_some() && complete.fits());
+            if fits && complete.bytes() <= self.bytes() + effect_bytes + RETRY_BYTES_MAX {
+                *self = complete;
+            } else {
+                self.call(b"CALL", REPORT_TOO_LARGE, &[b"0", &key]);
+            }
+        }
+        has_needed
+    }
+
     fn bytes(&self) -> usize {
         self.steps.iter().map(Vec::len).sum()
     }
 
-    /// EVAL, the source, the number of keys and a last SELECT take 6 more words.
+    /// Whether a node accepts the script. EVAL, the source, the number of keys and a last SELECT take 6 more
+    /// words.
     fn fits(&self) -> bool {
         !self.has_long_step && self.keys.len() + self.steps.len() + 6 <= WORDS_MAX
     }
 
     fn source(&self) -> Vec<u8> {
-        let functions = self.functions.iter().flat_map(|source| [FUNCTION_START, source, b" end, "]);
-        Vec::from_iter([SCRIPT_START].into_iter().chain(functions).chain([&b"} "[..], RUN_STEPS])).concat()
+        let mut parts = vec![SCRIPT_START];
+        for source in &self.functions {
+            parts.extend([FUNCTION_START, source, b" end, "]);
+        }
+        parts.extend([b"} ", RUN_STEPS]);
+        parts.concat()
+    }
+
+    /// Writes the call of the script.
+    fn put(&self, journal: &mut Journal) {
+        let source = self.source();
+        let key_count = self.keys.len().to_string();
+
+        let mut line: Vec<&[u8]> = vec![b"EVAL", &source, key_count.as_bytes()];
+        line.extend(self.keys.iter().chain(&self.steps).map(Vec::as_slice));
+        journal.line(self.db, &line);
     }
 }
 
@@ -129,6 +214,7 @@ fn first_key(line: &Line) -> Option<Vec<u8>> {
 }
 
 impl Journal {
+    /// The position at which a write begins, for [`Self::guard`].
     pub(super) fn mark(&mut self) -> Mark {
         Mark { events: self.events.len(), additions: self.deferred().additions.len() }
     }
@@ -137,10 +223,11 @@ impl Journal {
     pub(super) fn unconditionally(&mut self, write: impl FnOnce(&mut Self)) {
         let start = self.events.len();
         write(self);
-        for at in start..self.events.len() {
-            if let (JournalEvent::Command(line), Some(deferred)) = (&self.events[at], &mut self.deferred)
-                && !deferred.is_finished
-            {
+
+        // After the last entry, no write is running.
+        let Some(deferred) = self.deferred.as_mut().filter(|deferred| !deferred.is_finished) else { return };
+        for (at, event) in self.events.iter().enumerate().skip(start) {
+            if let JournalEvent::Command(line) = event {
                 deferred.fallbacks.push(Fallback { at, line: line.clone(), is_for_retry: false });
             }
         }
@@ -157,6 +244,7 @@ impl Journal {
         let end = self.mark();
         write(self);
         self.guard(end, Guard::All, condition.as_slice());
+
         for event in self.events.split_off(end.events) {
             if let JournalEvent::Command(line) = event {
                 self.deferred().fallbacks.push(Fallback { at, line, is_for_retry: true });
@@ -166,82 +254,53 @@ impl Journal {
 
     /// Replaces the events from `start` on by a script that first checks the conditions. Commands that fit no
     /// script stay unconditional.
-    pub(super) fn guard(
-        &mut self,
-        Mark { events: start, additions }: Mark,
-        kind: Guard,
-        conditions: &[Condition],
-    ) {
-        let db = match self.events.get(start) {
+    pub(super) fn guard(&mut self, start: Mark, kind: Guard, conditions: &[Condition]) {
+        // A write without a command needs a script only if it has additions, which that may skip.
+        let db = match self.events.get(start.events) {
             Some(JournalEvent::Command(line)) => Some(line.db),
-            _ => self.deferred().additions.get(additions).map(|addition| addition.db),
+            _ => self.deferred().additions.get(start.additions).map(|addition| addition.db),
         };
-        let Some(db) = db.filter(|_| !conditions.is_empty() && !is_injected(Bug::LostWritesOmitConditions))
-        else {
-            return;
-        };
+        let Some(db) = db.filter(|_| !conditions.is_empty()) else { return };
+        inject!(LostWritesOmitConditions => return);
+        debug_assert!(
+            kind != Guard::Retry || matches!(conditions, [Condition { at: None, .. }]),
+            "the gateway node recognizes a request by its first step, which no SELECT may precede"
+        );
+
+        // If the conditions hold.
         let mut script = GuardedScript { db, ..GuardedScript::default() };
-        for (Condition { at, source, args }, count) in conditions.iter().zip(1..) {
-            let mut words: Vec<&[u8]> = vec![b"0"];
-            if let Some((db, key)) = at {
-                script.select(*db);
-                script.keys.insert(key.to_vec());
-                words = vec![b"1", key];
-            }
-            words.extend(args.iter().map(Vec::as_slice));
-            script.call(
-                if kind == Guard::Any && count < conditions.len() { b"OR" } else { b"IF" },
-                source,
-                &words,
-            );
-        }
-        let mut is_whole = self.events[start..]
-            .iter()
-            .all(|event| matches!(event, JournalEvent::Command(line) if script.effect(line).is_some()));
+        script.check(kind, conditions);
+        let has_effects = script.effects(&self.events[start.events..]);
         let outside = std::mem::take(&mut script.outside);
         script.select(db);
         let effect_bytes = script.bytes();
-        is_whole &= effect_bytes <= SCRIPT_BYTES_MAX;
-        script.step(&[b"ELSE"]);
-        if conditions.iter().flat_map(|condition| &condition.at).any(|at| at.0 != db) {
-            script.step(&[b"SELECT", db.to_string().as_bytes()]);
-        }
-        let skipped = self.deferred().skipped_key();
-        for (number, addition) in self.deferred().additions.iter_mut().enumerate().skip(additions) {
-            addition.is_guarded = true;
-            script.select(addition.db);
-            script.call(b"CALL", SKIP, &[b"1", &skipped, number.to_string().as_bytes()]);
-            script.keys.insert(skipped.to_vec());
-        }
-        let fallbacks = &mut self.deferred().fallbacks;
-        let first = fallbacks.iter().rposition(|fallback| fallback.at < start).map_or(0, |last| last + 1);
-        let fallbacks = &mut fallbacks[first..];
-        let for_retry = fallbacks.iter().find(|fallback| kind == Guard::Retry && fallback.is_for_retry);
-        let complete =
-            for_retry.map(|fallback| (script.clone(), first_key(&fallback.line).unwrap_or_default()));
-        for fallback in fallbacks.iter_mut() {
-            fallback.at = start;
-            is_whole &= fallback.is_for_retry || script.effect(&fallback.line).is_some();
-        }
-        if let Some((mut complete, key)) = complete {
-            let fits =
-                fallbacks.iter().all(|fallback| complete.effect(&fallback.line).is_some() && complete.fits());
-            if fits && complete.bytes() <= script.bytes() + effect_bytes + RETRY_BYTES_MAX {
-                script = complete;
-            } else {
-                script.call(b"CALL", TOO_LARGE, &[b"0", &key]);
-            }
-        }
-        is_whole &= script.fits();
-        script.select(db);
-        let (source, count) = (script.source(), script.keys.len().to_string());
-        let args = script.keys.iter().chain(&script.steps).map(Vec::as_slice);
-        let line = Vec::from_iter([&b"EVAL"[..], &source, count.as_bytes()].into_iter().chain(args));
-        if is_whole {
-            self.events.truncate(start);
-            self.line(db, &line);
+
+        // Otherwise.
+        script.begin_else(db, conditions);
+        script.skip_additions(self.deferred(), start.additions);
+        let fallbacks = self.deferred().move_fallbacks_to(start.events);
+        let has_fallbacks = script.fall_back(kind, fallbacks, effect_bytes);
+
+        if has_effects && effect_bytes <= SCRIPT_BYTES_MAX && has_fallbacks && script.fits() {
+            script.select(db);
+            self.events.truncate(start.events);
+            script.put(self);
             self.events.extend(outside.into_iter().map(JournalEvent::Command));
         }
+    }
+}
+
+impl DeferredEffects {
+    /// Returns the fallbacks of the events from `start` on. One script replaces these events, so they move to
+    /// its position, where an enclosing script finds them.
+    fn move_fallbacks_to(&mut self, start: usize) -> &[Fallback] {
+        let first =
+            self.fallbacks.iter().rposition(|fallback| fallback.at < start).map_or(0, |last| last + 1);
+        let fallbacks = &mut self.fallbacks[first..];
+        for fallback in fallbacks.iter_mut() {
+            fallback.at = start;
+        }
+        fallbacks
     }
 }
 
@@ -265,13 +324,16 @@ impl Keyspace {
         Some(journal.mark())
     }
 
-    /// `start` is the result of [`Self::begin_lost_transaction`].
+    /// Makes the effects of a transaction or a script depend on its acknowledgements. `start` is the result
+    /// of [`Self::begin_lost_transaction`].
     #[cold]
     pub(crate) fn end_lost_transaction(&mut self, start: Mark) {
-        if let Some(journal) = self.journal() {
-            journal.deferred().has_reads = false;
-            let conditions = journal.deferred().acknowledgements.take().unwrap_or_default();
-            journal.guard(start, Guard::Any, &Option::<Vec<_>>::from_iter(conditions).unwrap_or_default());
-        }
+        let Some(journal) = self.journal() else { return };
+        journal.deferred().has_reads = false;
+
+        // One condition that holds is enough, so an acknowledgement without a condition leaves none to check.
+        let acknowledgements = journal.deferred().acknowledgements.take().unwrap_or_default();
+        let conditions: Option<Vec<Condition>> = acknowledgements.into_iter().collect();
+        journal.guard(start, Guard::Any, &conditions.unwrap_or_default());
     }
 }

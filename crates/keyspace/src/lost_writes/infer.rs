@@ -6,14 +6,12 @@
 use memchr::memmem::find;
 use quorate_resp::{Decoder, Limits};
 
-use super::additions::{HAS_ANY, SKIP};
-use super::guard::{FUNCTION_START, RUN_STEPS, SCRIPT_START};
-use super::keys::{HOLD, KEEP_TTL, RESUME_TTL, REVIVE};
-use super::modules::EXECUTE;
-use super::queues::{MERGE_UNLESS_SKIPPED, REPLACE_OR_MERGE};
+use super::guard::{FUNCTION_START, SCRIPT_START};
 use super::replay::jobs::ended_jobs;
-use super::retries::IS_NEW_REQUEST;
-use super::streams::{CREATE, PRELUDE};
+use super::scripts::{
+    CREATE_GROUP, EXECUTE, HAS_ANY, HOLD, IS_NEW_REQUEST, KEEP_TTL, MERGE_UNLESS_SKIPPED, REPLACE_OR_MERGE,
+    RESUME_TTL, REVIVE, RUN_STEPS, SKIP, STREAM_PRELUDE,
+};
 use super::strings::SCRATCH_KEY;
 use super::{Commands, Words};
 use crate::command::routing::{keys_of, resolve_any, unwrap_once};
@@ -32,6 +30,7 @@ const VOID_SCRIPT_START: &[u8] = b"local scripts = {";
 /// Guards nest for a request, a transaction and a command. A deeper script is not from a node.
 const DEPTH_MAX: usize = 16;
 
+/// Parses a decimal number.
 pub(super) fn number<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
     str::from_utf8(word).ok()?.parse().ok()
 }
@@ -48,22 +47,29 @@ fn take_counted<'a, 'b>(words: &mut &'a [&'b [u8]]) -> Option<&'a [&'b [u8]]> {
 fn take_functions<'a>(source: &mut &'a [u8], depth: usize) -> Option<Vec<&'a [u8]>> {
     let mut functions = Vec::new();
     while let Some(body) = source.strip_prefix(FUNCTION_START) {
-        let len = match body.strip_prefix(SCRIPT_START).filter(|_| depth < DEPTH_MAX) {
-            Some(mut nested) => {
-                take_functions(&mut nested, depth + 1)?;
-                body.len() - nested.strip_prefix(RUN_STEPS)?.len()
-            }
-            None => [" end, function(KEYS", " end, } ", " end} "]
-                .iter()
-                .filter_map(|end| find(body, end.as_bytes()))
-                .min()?,
-        };
-        functions.push(&body[..len]);
-        let rest = body[len..].strip_prefix(b" end")?;
+        let (function, rest) = body.split_at(function_len(body, depth)?);
+        functions.push(function);
+
+        let rest = rest.strip_prefix(b" end")?;
         *source = rest.strip_prefix(b", ").unwrap_or(rest);
     }
     *source = source.strip_prefix(b"} ")?;
     Some(functions)
+}
+
+/// The length of the source with which the body of a function in such a table begins.
+fn function_len(body: &[u8], depth: usize) -> Option<usize> {
+    // A nested script has the separators too, so it is parsed.
+    if depth < DEPTH_MAX
+        && let Some(mut nested) = body.strip_prefix(SCRIPT_START)
+    {
+        take_functions(&mut nested, depth + 1)?;
+        let rest = nested.strip_prefix(RUN_STEPS)?;
+        return Some(body.len() - rest.len());
+    }
+
+    let separators = [" end, function(KEYS", " end, } ", " end} "];
+    separators.iter().filter_map(|separator| find(body, separator.as_bytes())).min()
 }
 
 /// Parses `session n user hash`.
@@ -89,6 +95,23 @@ fn is_merged(command: &Command, args: &[&[u8]]) -> bool {
     }
 }
 
+/// Whether a script only adds to its keys, or merges into them without removing anything newer. `None` if its
+/// arguments are not those that its Lua file describes.
+fn is_merged_script(source: &[u8], args: &[&[u8]]) -> Option<bool> {
+    let is_additive_at = |at: usize| Some(lookup(args.get(at)?)?.has(Props::ADDITIVE));
+    match source {
+        EXECUTE => is_additive_at(1),
+        WRITE => is_additive_at(3),
+        WRITE_CHECKED => {
+            let check_words = number::<usize>(args.get(3)?)?;
+            is_additive_at(check_words.checked_add(4)?)
+        }
+        HOLD | RESUME_TTL | REVIVE | RESTORE_IF_EXPIRED => Some(true),
+        MERGE_UNLESS_SKIPPED | REPLACE_OR_MERGE | ADD_ENTRY | CREATE_GROUP => Some(true),
+        _ => Some(source.strip_prefix(STREAM_PRELUDE).is_some_and(|rest| rest.starts_with(b" "))),
+    }
+}
+
 /// The key that MOVE or COPY writes in a database that it names.
 fn destination_of<'a>(command: &Command, args: &[&'a [u8]]) -> Option<(usize, &'a [u8])> {
     if command.group != Group::Generic || command.effects.change != Change::Create {
@@ -109,13 +132,16 @@ impl Footprint {
     #[must_use]
     pub fn infer(mut db: usize, commands: &[Words]) -> Self {
         let mut footprint = Self::default();
-        commands.iter().for_each(|words| footprint.add(&mut db, &slices(words)));
+        for words in commands {
+            footprint.add(&mut db, &slices(words));
+        }
         if let [only] = commands {
             footprint.set_role(&slices(only));
         }
         footprint
     }
 
+    /// The footprint of commands in RESP, each with its database.
     pub(crate) fn of_encoded(commands: &Commands) -> Self {
         let mut footprint = Self::default();
         for (mut db, bytes) in commands.iter().map(|(db, bytes)| (*db, bytes)) {
@@ -134,6 +160,7 @@ impl Footprint {
         footprint
     }
 
+    /// Recognizes the writes that clean up after a replay.
     fn set_role(&mut self, only_command: &[&[u8]]) {
         self.role = match only_command {
             [b"EVAL", RESUME_TTL, ..] => Role::ResumesTtl,
@@ -152,6 +179,7 @@ impl Footprint {
         self.is_unbounded |= self.add_command(db, words, 0).is_none();
     }
 
+    /// Adds a key, unless it is one of the replay's own.
     fn add_key(&mut self, db: usize, key: &[u8], usage: Usage) {
         if !is_replay_state(key) && key != SCRATCH_KEY {
             let key = self.keys.entry((db, key.into())).or_default();
@@ -160,9 +188,12 @@ impl Footprint {
         }
     }
 
-    /// This and the next methods return `None` if they cannot tell what may change.
+    /// Adds a command within `depth` scripts. `None` if it cannot tell what may change.
     fn add_command(&mut self, db: &mut usize, words: &[&[u8]], depth: usize) -> Option<()> {
-        let words = unwrap_once(Some(words).filter(|words| !words.is_empty())?);
+        if words.is_empty() {
+            return None;
+        }
+        let words = unwrap_once(words);
         // The cluster refuses an unknown command.
         let Some(command) = resolve_any(words) else { return Some(()) };
 
@@ -182,21 +213,31 @@ impl Footprint {
             _ if command.keys.is_empty() || command.group == Group::Search => {
                 self.add_definitions(*db, words)?
             }
-            _ => {
-                let usage = match command.is_write() {
-                    true if is_merged(command, words) => Usage::Adds,
-                    true => Usage::Changes,
-                    false => Usage::Reads,
-                };
-                keys_of(words).for_each(|key| self.add_key(*db, key, usage));
-                if let Some((other_db, key)) = destination_of(command, words) {
-                    self.add_key(other_db, key, Usage::Changes);
-                }
-            }
+            _ => self.add_keys(*db, command, words),
         }
         Some(())
     }
 
+    /// Adds the keys that a command names.
+    fn add_keys(&mut self, db: usize, command: &Command, words: &[&[u8]]) {
+        let usage = if !command.is_write() {
+            Usage::Reads
+        } else if is_merged(command, words) {
+            Usage::Adds
+        } else {
+            Usage::Changes
+        };
+        for key in keys_of(words) {
+            self.add_key(db, key, usage);
+        }
+
+        if let Some((other_db, key)) = destination_of(command, words) {
+            self.add_key(other_db, key, Usage::Changes);
+        }
+    }
+
+    /// Adds the users, settings, libraries and indexes that a command changes. `None` if it may change
+    /// something that it does not name.
     fn add_definitions(&mut self, db: usize, words: &[&[u8]]) -> Option<()> {
         let [name, verb] =
             [0, 1].map(|at| words.get(at).map(|word| word.to_ascii_uppercase()).unwrap_or_default());
@@ -222,34 +263,38 @@ impl Footprint {
         Some(())
     }
 
-    /// `args` start with the number of keys.
+    /// Adds the call of a script. `args` start with the number of keys. `None` if it cannot tell what may
+    /// change.
     fn add_call(&mut self, mut db: usize, source: &[u8], mut args: &[&[u8]], depth: usize) -> Option<()> {
         let keys = take_counted(&mut args).filter(|_| depth < DEPTH_MAX)?;
+
+        // The scripts that only execute their arguments.
         if let Some(mut table) = source.strip_prefix(SCRIPT_START) {
             return self.add_guarded(db, &take_functions(&mut table, 0)?, args, depth + 1);
         }
         if let Some(mut table) = source.strip_prefix(VOID_SCRIPT_START) {
             return self.add_joined(&take_functions(&mut table, 0)?, args, depth + 1);
         }
-
-        if source == MERGE_UNLESS_SKIPPED {
-            self.ended_jobs.extend(ended_jobs(&(db, (*keys.first()?).into()), args.get(1)?, args[0])?);
-            self.needs.extend(args.iter().skip(3).step_by(2).filter_map(|word| number::<usize>(word)));
-        }
-
-        let is_additive = |at: usize| Some(lookup(args.get(at)?)?.has(Props::ADDITIVE));
-        let is_merged = match source {
+        match source {
             IF_KNOWN => return self.add_command(&mut db, args, depth + 1),
             KEEP_TTL => return self.add_command(&mut db, args.get(1..)?, depth + 1),
-            WRITE => is_additive(3)?,
-            WRITE_CHECKED => is_additive(number::<usize>(args.get(3)?)?.checked_add(4)?)?,
-            HOLD | RESUME_TTL | REVIVE | MERGE_UNLESS_SKIPPED | REPLACE_OR_MERGE | ADD_ENTRY
-            | RESTORE_IF_EXPIRED => true,
-            _ if source == EXECUTE.as_bytes() => is_additive(1)?,
-            _ => source.starts_with(PRELUDE) || source == CREATE,
-        };
-        keys.iter()
-            .for_each(|key| self.add_key(db, key, if is_merged { Usage::Adds } else { Usage::Changes }));
+            _ => {}
+        }
+
+        if source == MERGE_UNLESS_SKIPPED {
+            let queue = (db, (*keys.first()?).into());
+            let [changed, base, ..] = args else { return None };
+            self.ended_jobs.extend(ended_jobs(&queue, base, changed)?);
+
+            let additions = args.iter().skip(3).step_by(2);
+            self.needs.extend(additions.filter_map(|word| number::<usize>(word)));
+        }
+
+        let usage = if is_merged_script(source, args)? { Usage::Adds } else { Usage::Changes };
+        for key in keys {
+            self.add_key(db, key, usage);
+        }
+        // A script without keys may change any.
         (!keys.is_empty()).then_some(())
     }
 
@@ -262,6 +307,8 @@ impl Footprint {
         depth: usize,
     ) -> Option<()> {
         let function = |index: &[u8]| functions.get(number::<usize>(index)?.checked_sub(1)?).copied();
+
+        // The conditions and the effects.
         loop {
             match take_counted(&mut steps)? {
                 [b"ELSE"] => break,
@@ -277,6 +324,7 @@ impl Footprint {
             }
         }
 
+        // The steps for a skipped write name its additions.
         while let Some(step) = take_counted(&mut steps) {
             if let [b"CALL", index, _, _, addition] = step
                 && function(index)? == SKIP
@@ -287,22 +335,22 @@ impl Footprint {
         Some(())
     }
 
-    /// The arguments are a request, a count, and commands. Each follows its database and its length, and may
-    /// name a function by number.
+    /// Decodes the arguments of the script in which release 0.2.0 has joined void effects: a request, a
+    /// count, and commands. Each follows its database and its length, and may name a function by number.
     fn add_joined(&mut self, functions: &[&[u8]], args: &[&[u8]], depth: usize) -> Option<()> {
         self.request = request_of(args.get(..4)?);
+
         let mut rest = args.get(5..)?;
         while let Some(db) = rest.split_off_first() {
             let mut db = number(db)?;
             let words = take_counted(&mut rest)?;
-            match number::<usize>(words.first()?) {
-                Some(index) => self.add_call(
-                    db,
-                    functions.get(index.checked_sub(1)?)?,
-                    &[&[&b"1"[..]], &words[1..]].concat(),
-                    depth,
-                )?,
-                None => self.add_command(&mut db, words, depth)?,
+            let (name, key_and_args) = words.split_first()?;
+
+            if let Some(index) = number::<usize>(name) {
+                let source = functions.get(index.checked_sub(1)?)?;
+                self.add_call(db, source, &[&[&b"1"[..]], key_and_args].concat(), depth)?;
+            } else {
+                self.add_command(&mut db, words, depth)?;
             }
         }
         Some(())

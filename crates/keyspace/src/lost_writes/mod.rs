@@ -14,11 +14,15 @@
 //! | `retries` | ONCE requests that the target has executed too |
 //! | `consumed` | the jobs and stream entries that such a request has consumed |
 //! | `additions` | the jobs and stream entries of a write that is skipped |
-//! | `keys` | the change of one key and its TTL; locks |
+//! | `keys` | the keys that a command has changed |
+//! | `ttls` | their TTLs |
+//! | `elements` | the elements that it has popped or moved |
+//! | `deferred` | the changes that come later in the file: locks, queues and streams |
 //! | `strings` | conditional writes, counters and unions |
 //! | `modules` | JSON documents and filters |
 //! | `checks`, `filters` | what their writes have relied on |
 //! | `queues`, `streams` | the net change of a job queue or a stream |
+//! | `scripts` | the Lua scripts in the directory `lua` |
 
 mod additions;
 pub(crate) mod checks;
@@ -26,6 +30,8 @@ mod commands;
 mod conditions;
 mod consumed;
 mod contents;
+mod deferred;
+mod elements;
 mod filters;
 mod guard;
 mod infer;
@@ -35,19 +41,20 @@ mod observe;
 pub(crate) mod queues;
 pub mod replay;
 mod retries;
+pub(crate) mod scripts;
 mod streams;
 mod strings;
+mod ttls;
 
 use std::collections::BTreeMap;
 
 use quorate_resp::encode_command;
 
 use crate::entry::apply::{Host, Outcome};
-use crate::psync::translate::KeyWriter;
 use crate::state::keyspace::Keyspace;
 use crate::state::observers::psync_journal::{Journal, JournalEvent};
 use crate::state::regions::changeset::raise;
-use crate::state::timelines::deferred_effects::{DbKey, DeferredEffects};
+use crate::state::timelines::deferred_effects::DeferredEffects;
 use crate::state::timelines::footprint::{Fork, Hazard, Observation, Role, Usage};
 
 pub use crate::state::timelines::deferred_effects::PROGRESS_KEY;
@@ -96,14 +103,21 @@ impl ForkPoint {
     }
 }
 
-/// The numbers of events and of observations before each element of a batch.
-struct Boundaries(Vec<(usize, usize)>);
+/// The numbers of events and of observations before an element of a batch.
+#[derive(Default)]
+struct Boundary {
+    events: usize,
+    observations: usize,
+}
+
+/// Where each write of an entry begins. The first is for what precedes the elements.
+struct Boundaries(Vec<Boundary>);
 
 impl Host for Boundaries {
     fn before(&mut self, _: usize, keyspace: &Keyspace) {
         if let Some(Journal { events, deferred: Some(deferred), .. }) = keyspace.observers.journal.as_deref()
         {
-            self.0.push((events.len(), deferred.observations.len()));
+            self.0.push(Boundary { events: events.len(), observations: deferred.observations.len() });
         }
     }
 }
@@ -113,6 +127,7 @@ impl LostWrites {
     #[must_use]
     pub fn new(mut keyspace: Keyspace, now_ms: u64) -> Self {
         let has_job_uids = keyspace.level().identifies_jobs;
+        // A client can retry a request at the target only in a session from before the fork.
         let shared_token = if keyspace.meta.sessions.len() > 0 { keyspace.meta.last_token } else { 0 };
         let journal = keyspace.observers.journal.insert(Box::default());
         journal.deferred =
@@ -142,52 +157,33 @@ impl LostWrites {
 
     /// Applies the next entry, which may have no batch. `None` if it comes from a newer version.
     pub fn apply(&mut self, index: u64, term: u64, batch: Option<&[u8]>) -> Option<Vec<Commands>> {
-        let mut boundaries = Boundaries(vec![(0, 0)]);
+        let mut boundaries = Boundaries(vec![Boundary::default()]);
         match batch.map(|batch| self.keyspace.apply(index, term, batch, &mut boundaries).outcome) {
             Some(Outcome::Unsupported) => return None,
             Some(_) => {}
             None => self.keyspace.apply_blank(index, term),
         }
 
-        let deferred = self.keyspace.journal()?.deferred();
+        // All writes of the entry have ended, so none gets a further condition.
+        let journal = self.keyspace.journal()?;
+        let mut events = std::mem::take(&mut journal.events);
+        let deferred = journal.deferred();
         deferred.fallbacks.clear();
         deferred.settled_additions = deferred.additions.len();
         let mut observations = std::mem::take(&mut deferred.observations);
-        let mut events = std::mem::take(&mut self.keyspace.journal()?.events);
 
+        // Each write is split off the end, so that the others do not move.
         let mut writes = Vec::new();
-        for (event, observation) in boundaries.0.into_iter().rev() {
-            let events = events.split_off(event.min(events.len()));
-            let spans_logs = events
-                .iter()
-                .any(|it| matches!(it, JournalEvent::Commit(..) | JournalEvent::ParticipantCommit(..)));
-            let mut commands = commands_of(events);
-            let mut footprint =
-                self.keyspace.journal()?.deferred().footprint(&commands, observations.split_off(observation));
-            footprint.role = Role::Effect;
-            footprint.hazards.extend(spans_logs.then_some(Hazard::SeveralLogs));
-            // A key that no command has named gets an early net change, on which its later ones build.
-            for key in footprint.keys.values_mut().filter(|key| key.lost_value.is_none()) {
-                key.usage = Usage::Changes;
-            }
-
-            // Its changes of queues and streams follow at the end, and need a write that can be withheld.
-            let may_be_withheld = !footprint.needs.is_empty()
-                || !footprint.hazards.is_empty()
-                || footprint.keys.values().any(|key| key.is_checked);
-            if commands.is_empty() && may_be_withheld && !footprint.additions.is_empty() {
-                let mut bytes = Vec::new();
-                encode_command(&mut bytes, &["PING"]);
-                commands.push((0, bytes));
-            }
-            if !commands.is_empty() {
-                writes.push((footprint, commands));
-            }
+        for boundary in boundaries.0.into_iter().rev() {
+            let events = events.split_off(boundary.events.min(events.len()));
+            writes.extend(deferred.write_of(events, observations.split_off(boundary.observations)));
         }
         writes.reverse();
+        debug_assert!(events.is_empty(), "each event belongs to a write");
 
-        let deferred = self.keyspace.journal()?.deferred();
-        writes.iter_mut().for_each(|(footprint, _)| deferred.follow_removals(footprint));
+        for (footprint, _) in &mut writes {
+            deferred.follow_removals(footprint);
+        }
         Some(writes.into_iter().map(|(footprint, commands)| self.annotate(footprint, commands)).collect())
     }
 
@@ -197,13 +193,23 @@ impl LostWrites {
         self.keyspace.with_journal(|_, journal| {
             let DeferredEffects { is_finished, suspended, ttls, .. } = journal.deferred();
             *is_finished = true;
+            // The next step resumes the TTLs that are still suspended.
             suspended.retain(|at, _| !ttls.contains(at));
         });
         self.keyspace.put_deferred_if(|_| true);
 
         let Some(mut journal) = self.keyspace.observers.journal.take() else { return Vec::new() };
-        for ((db, key), expiry_ms) in std::mem::take(&mut journal.deferred().suspended) {
-            KeyWriter { journal: &mut journal, db, key: &key }.resume_ttl(expiry_ms, 0);
+        debug_assert!(
+            journal.deferred.as_ref().is_some_and(|deferred| {
+                let DeferredEffects { ttls, locks, queues, streams, .. } = deferred;
+                ttls.is_empty() && locks.is_empty() && queues.is_empty() && streams.is_empty()
+            }),
+            "the file has all deferred effects"
+        );
+
+        // A write has ended each of these suspensions, but the replay may withhold it.
+        for (at, expiry_ms) in std::mem::take(&mut journal.deferred().suspended) {
+            journal.writer(&at).resume_ttl(expiry_ms, 0);
         }
         journal.delete_skipped_sets();
 
@@ -214,23 +220,29 @@ impl LostWrites {
             }
         }
 
+        // Each command is a write of its own, so that it waits only for the additions that it needs.
         let mut writes = Vec::new();
         for (event, command) in commands_of(std::mem::take(&mut journal.events)).into_iter().enumerate() {
             let commands = vec![command];
-            let mut footprint =
-                journal.deferred().footprint(&commands, needs.remove(&event).unwrap_or_default());
+            let needs = needs.remove(&event).unwrap_or_default();
+            let mut footprint = journal.deferred().footprint(&commands, needs);
             footprint.mark_net_change();
-            for (at, key) in &footprint.keys {
-                // A queue is merged as a whole. Of a stream, only the checked commands remove anything.
-                if let Some(removals) = journal.deferred().removals.get(at)
-                    && (key.is_checked || self.keyspace.queue(at.0, &at.1).is_some())
-                {
-                    footprint.needs.extend(removals);
-                }
-            }
+            self.need_removals(journal.deferred(), &mut footprint);
             writes.push(self.annotate(footprint, commands));
         }
         writes
+    }
+
+    /// Makes a part of a net change wait for the writes whose removals it repeats.
+    fn need_removals(&self, deferred: &DeferredEffects, part: &mut Footprint) {
+        for (at @ (db, name), key) in &part.keys {
+            // A queue is merged as a whole. Of a stream, only the checked commands remove anything.
+            if let Some(removals) = deferred.removals.get(at)
+                && (key.is_checked || self.keyspace.queue(*db, name).is_some())
+            {
+                part.needs.extend(removals);
+            }
+        }
     }
 
     fn annotate(&self, mut footprint: Footprint, commands: Commands) -> Commands {
@@ -238,6 +250,42 @@ impl LostWrites {
         footprint.source =
             Some(Source { fork: self.fork_digest, position: (self.keyspace.term(), self.keyspace.index()) });
         footprint.annotate(commands)
+    }
+}
+
+impl DeferredEffects {
+    /// The write for one element of a batch. `None` if the file needs none.
+    fn write_of(
+        &mut self,
+        events: Vec<JournalEvent>,
+        observations: Vec<Observation>,
+    ) -> Option<(Footprint, Commands)> {
+        let spans_logs = events
+            .iter()
+            .any(|it| matches!(it, JournalEvent::Commit(..) | JournalEvent::ParticipantCommit(..)));
+        let mut commands = commands_of(events);
+
+        let mut footprint = self.footprint(&commands, observations);
+        footprint.role = Role::Effect;
+        if spans_logs {
+            footprint.hazards.insert(Hazard::SeveralLogs);
+        }
+        // A key that no command has named gets an early net change, on which its later ones build.
+        for key in footprint.keys.values_mut().filter(|key| key.lost_value.is_none()) {
+            key.usage = Usage::Changes;
+        }
+
+        // Its changes of queues and streams follow at the end, and need a write that can be withheld.
+        let may_be_withheld = !footprint.needs.is_empty()
+            || !footprint.hazards.is_empty()
+            || footprint.keys.values().any(|key| key.is_checked);
+        if commands.is_empty() && may_be_withheld && !footprint.additions.is_empty() {
+            let mut bytes = Vec::new();
+            encode_command(&mut bytes, &["PING"]);
+            commands.push((0, bytes));
+        }
+
+        (!commands.is_empty()).then_some((footprint, commands))
     }
 }
 
@@ -257,6 +305,7 @@ pub fn fits_transaction(commands: &Commands) -> bool {
         && commands.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() <= TRANSACTION_BYTES_MAX
 }
 
+/// Whether a script can be given these arguments.
 fn fits_script(args: &[&[u8]]) -> bool {
     args.len() <= SCRIPT_ARGS_MAX && args.iter().map(|arg| arg.len()).sum::<usize>() <= SCRIPT_BYTES_MAX
 }
@@ -274,22 +323,5 @@ impl Keyspace {
             f(self, &mut journal);
             self.observers.journal = Some(journal);
         }
-    }
-
-    fn put_deferred_if(&mut self, is_due: impl Fn(&DbKey) -> bool) {
-        self.with_journal(|keyspace, journal| {
-            let DeferredEffects { ttls, locks, queues, streams, .. } = journal.deferred();
-            for at in Vec::from_iter(
-                queues
-                    .keys()
-                    .chain(streams.keys())
-                    .chain(&*ttls)
-                    .chain(&*locks)
-                    .filter(|at| is_due(at))
-                    .cloned(),
-            ) {
-                journal.unconditionally(|journal| keyspace.put_deferred(journal, &at));
-            }
-        });
     }
 }

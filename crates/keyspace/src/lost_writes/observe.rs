@@ -19,6 +19,7 @@ use crate::state::keyspace::Keyspace;
 use crate::state::observers::psync_journal::Journal;
 use crate::state::regions::changeset::{from_bytes, to_bytes};
 use crate::state::timelines::deferred_effects::{DbKey, DeferredEffects};
+use crate::state::timelines::definitions::Definitions;
 use crate::state::timelines::footprint::{Base, EarlierTtl, Footprint, Hazard, Observation, Usage};
 
 /// Precedes the footprint, which is in hexadecimal.
@@ -62,13 +63,32 @@ impl Footprint {
             self.mark_oversized();
         }
 
+        let text = format!("{ANNOTATION_PREFIX}{}", hex::encode(to_bytes(&self)));
         let mut bytes = Vec::new();
-        encode_command(
-            &mut bytes,
-            &["ECHO", &format!("{ANNOTATION_PREFIX}{}", hex::encode(to_bytes(&self)))],
-        );
-        commands.insert(0, (commands[0].0, bytes));
+        encode_command(&mut bytes, &["ECHO", &text]);
+        debug_assert!(is_annotation(&bytes), "the writer of the file recognizes an annotation");
+
+        let (db, _) = commands[0];
+        commands.insert(0, (db, bytes));
         commands
+    }
+
+    /// Gives the definitions that have no base yet their texts from before the write.
+    fn note_definitions(&mut self, before: &Definitions) {
+        for (name, base) in &mut self.definitions {
+            if *base == Base::Unknown {
+                *base = Base::of_definition(before.get(name).map(String::as_str));
+            }
+        }
+    }
+
+    /// Adds a command to those that the operator sees, unless these are long enough.
+    fn show_command(&mut self, text: String) {
+        if self.commands.is_empty() {
+            self.commands = text;
+        } else if self.commands.len() < SHOWN_BYTES {
+            self.commands.extend(["; ", &text]);
+        }
     }
 }
 
@@ -99,17 +119,8 @@ impl DeferredEffects {
                     key.is_checked |= decisions > 0;
                     key.lost_value = Some(value);
                 }
-                Observation::Definitions(before) => {
-                    for (name, base) in
-                        footprint.definitions.iter_mut().filter(|(_, base)| **base == Base::Unknown)
-                    {
-                        *base = Base::of_definition(before.get(name).map(String::as_str));
-                    }
-                }
-                Observation::Command(text) if footprint.commands.is_empty() => footprint.commands = text,
-                Observation::Command(text) if footprint.commands.len() < SHOWN_BYTES => {
-                    footprint.commands.extend(["; ", &text])
-                }
+                Observation::Definitions(before) => footprint.note_definitions(&before),
+                Observation::Command(text) => footprint.show_command(text),
                 Observation::Addition(number) => footprint.additions.push(number),
                 Observation::Needs { addition, .. } => footprint.needs.push(addition),
                 Observation::Request(request) => footprint.request = Some(request),
@@ -118,17 +129,19 @@ impl DeferredEffects {
                 }
                 Observation::UnnamedReads => _ = footprint.hazards.insert(Hazard::UnnamedReads),
                 Observation::Removal(at) => _ = removals.insert(at),
-                Observation::Command(_) | Observation::Decision => {}
+                Observation::Decision => {}
             }
         }
 
         for (at, key) in &mut footprint.keys {
             key.base = self.bases.get(at).copied().unwrap_or_default();
         }
+
         for at in removals {
             // The command that removes is one decision. On its own it needs no check beyond that of the net
             // change.
-            if decisions > 1 || footprint.keys.iter().any(|(other, key)| key.is_checked && *other != at) {
+            let checks_other_key = footprint.keys.iter().any(|(other, key)| key.is_checked && *other != at);
+            if decisions > 1 || checks_other_key {
                 self.add_removal(&mut footprint, at);
             }
         }
@@ -156,6 +169,7 @@ impl Keyspace {
         });
     }
 
+    /// Remembers a key as it is, unless an earlier lost write has used it.
     fn observe_base(&self, deferred: &mut DeferredEffects, db: usize, key: &[u8]) -> DbKey {
         let at: DbKey = (db, key.into());
         deferred.bases.entry(at.clone()).or_insert_with(|| self.current_base(db, key));
@@ -167,7 +181,7 @@ impl Keyspace {
         deferred.observations.push(Observation::Key(at, Usage::Reads, self.preview_of(db, key)));
     }
 
-    /// Called before a transaction runs.
+    /// Notes the watched keys of a transaction as reads, before it runs.
     #[cold]
     pub(crate) fn observe_watches(&mut self, watches: &[Watch<'_>]) {
         self.if_observed(|keyspace, deferred| {
@@ -179,18 +193,20 @@ impl Keyspace {
         });
     }
 
-    /// Called before each command, also within a script.
+    /// Notes what a command is about to read. Called before each command, also within a script.
     #[cold]
     pub(crate) fn observe_command(&mut self, command: &Command, db: usize, args: &[&[u8]]) {
         self.if_observed(|keyspace, deferred| {
-            let is_internal = command.flags.contains(Flags::INTERNAL);
+            // The commands that these run are observed too.
             if command.nested == Nested::Once {
                 return;
             }
-            if command.is_script() || (is_internal && args[0] != b"\0directory.set") {
-                // The commands that it runs are observed too.
-                return deferred.observations.push(Observation::Decision);
+            let is_opaque = command.flags.contains(Flags::INTERNAL) && args[0] != b"\0directory.set";
+            if command.is_script() || is_opaque {
+                deferred.observations.push(Observation::Decision);
+                return;
             }
+
             if command.reads_unnamed_keys(args) {
                 deferred.observations.push(Observation::UnnamedReads);
             }
@@ -228,18 +244,21 @@ impl Keyspace {
         });
     }
 
-    /// A member that a set has already is no addition: the cluster may have removed it since.
+    /// Whether a command only adds to its key, so that it applies whatever the cluster has written since. A
+    /// member that a set has already is no addition: the cluster may have removed it since.
     pub(crate) fn only_adds(&self, command: &Command, db: usize, args: &[&[u8]]) -> bool {
-        command.has(Props::ADDITIVE)
-            && match self.record(db, args[1]).map(|record| &record.value) {
-                Some(Value::Set(set)) => {
-                    !args[2..].iter().any(|member| set.contains(&self.settings.rules, member))
-                }
-                _ => true,
+        if !command.has(Props::ADDITIVE) {
+            return false;
+        }
+        match self.record(db, args[1]).map(|record| &record.value) {
+            Some(Value::Set(set)) => {
+                !args[2..].iter().any(|member| set.contains(&self.settings.rules, member))
             }
+            _ => true,
+        }
     }
 
-    /// Called for each key that a command has changed, also if its arguments do not name it.
+    /// Notes a key that a command has changed, also if its arguments do not name it.
     pub(super) fn observe_change(
         &self,
         deferred: &mut DeferredEffects,
@@ -250,7 +269,7 @@ impl Keyspace {
         deferred
             .bases
             .entry(change.at.clone())
-            .or_insert_with(|| self.base_of(change.values().0, change.old.expiry_ms));
+            .or_insert_with(|| self.base_of(change.old_value(), change.old.expiry_ms));
         deferred.observations.push(Observation::Key(change.at.clone(), usage, self.preview_of(*db, key)));
     }
 }

@@ -1,26 +1,14 @@
 //! Skips a ONCE request that its client has retried at the target.
 
 use super::guard::{FUNCTION_START, Guard, SCRIPT_START};
+use super::infer::number;
+use super::scripts::{IS_NEW_REQUEST, REPORT_REPEATED, REPORT_UNKNOWN};
 use crate::command::patterns::idempotent_retries::{REPLY_LOST, parse_result};
-use crate::command::{Props, named};
+use crate::command::{Command, Props, named};
 use crate::entry::batch::Step;
 use crate::state::keyspace::Keyspace;
 use crate::state::timelines::deferred_effects::{Condition, LostRequest, Mark};
 use crate::state::timelines::footprint::Observation;
-
-/// The arguments are those of ONCERESTORE. For a target that lacks that command, see
-/// [`Keyspace::plan_replay`].
-pub(super) const IS_NEW_REQUEST: &[u8] = b"local reply = redis.pcall('ONCERESTORE', unpack(ARGV)) \
-    return (reply == 0 or type(reply) == 'table' and reply.err:find('^OOM')) and reply or true";
-
-/// Continues the last statement of a script, on a node that has loaded a snapshot since the fork.
-const REPORT_UNKNOWN: &[u8] = b" or redis.error_reply('CONFLICT ONCE ' .. ARGV[5] .. ' ' .. ARGV[6] .. \
-    ' was applied, but this node does not know whether its client has retried it')";
-
-/// Replaces the script of a request that an earlier replay has applied. The other writes of the file are
-/// being applied twice.
-const REPORT_REPEATED: &[u8] = b"return redis.error_reply('CONFLICT ONCE ' .. ARGV[5] .. ' ' .. ARGV[6] .. \
-    ' was skipped, because an earlier replay has applied it')";
 
 /// What the gateway node does for a command that replays a lost ONCE request.
 pub enum Replay {
@@ -47,30 +35,42 @@ impl Keyspace {
     /// both. `None` if `args` need nothing of it.
     #[must_use]
     pub fn plan_replay(&self, user: u64, args: &[&[u8]]) -> Option<Replay> {
-        let (tail, [_, source, keys, rest @ ..]) = (after_retry_check(args)?, args) else { return None };
-        let steps = rest.get(str::from_utf8(keys).ok()?.parse::<usize>().ok()?..)?;
+        let tail = after_retry_check(args)?;
+        let [_, source, key_count, rest @ ..] = args else { return None };
+        let steps = rest.get(number::<usize>(key_count)?..)?;
         // The first step is `7 IF 1 0 session n user hash`.
-        let words = steps.get(4..8).filter(|_| self.may_use_all_sessions(user))?;
+        let words = steps.get(4..8)?;
+        if !self.may_use_all_sessions(user) {
+            return None;
+        }
+
         let (request, lost) = parse_result(words).ok()?;
-        let (sessions, (session, n)) = (&self.meta.sessions, request.pair());
-        let result = sessions.result(session, n);
-        if result.is_some_and(|done| done.hash == lost.hash && done.reply.as_deref() == Some(REPLY_LOST)) {
+        let (session, n) = request.pair();
+        let sessions = &self.meta.sessions;
+        // The same script, with a first condition that skips the request.
+        let skip = || Replay::Script([SCRIPT_START, FUNCTION_START, b"return 0", tail].concat());
+
+        match sessions.result(session, n) {
+            // Another request has got this number.
+            Some(done) if done.hash != lost.hash => None,
             // It must not count as a retry: the earlier replay may not have added its jobs and stream
             // entries, which end the file.
-            Some(Replay::Script(REPORT_REPEATED.to_vec()))
-        } else if result
-            .map_or_else(|| sessions.local_retries.contains(session, n), |done| done.hash == lost.hash)
-        {
-            Some(Replay::Script([SCRIPT_START, FUNCTION_START, b"return 0", tail].concat()))
-        } else if !self.level().supports_once || result.is_some() {
-            None
-        } else if sessions.accepts(session, n) {
-            let line = [&[&b"\0done"[..]], words, &[REPLY_LOST]].concat();
-            (!self.level().forks_by_timeline)
-                .then(|| Replay::Record(line.into_iter().map(<[u8]>::to_vec).collect()))
-        } else {
-            (session > sessions.local_retries.fork.max(sessions.retries.fork))
-                .then(|| Replay::Script([source, REPORT_UNKNOWN].concat()))
+            Some(done) if done.reply.as_deref() == Some(REPLY_LOST) => {
+                Some(Replay::Script(REPORT_REPEATED.to_vec()))
+            }
+            Some(_) => Some(skip()),
+            None if sessions.local_retries.contains(session, n) => Some(skip()),
+            None if !self.level().supports_once => None,
+            // From cluster version 8 on, the script records the request itself.
+            None if sessions.accepts(session, n) => (!self.level().forks_by_timeline).then(|| {
+                let line = [&[&b"\0done"[..]], words, &[REPLY_LOST]].concat();
+                Replay::Record(line.into_iter().map(<[u8]>::to_vec).collect())
+            }),
+            // The session has forgotten the number. Only a record of retries could have it.
+            None => {
+                let is_unrecorded = session > sessions.local_retries.fork.max(sessions.retries.fork);
+                is_unrecorded.then(|| Replay::Script([source, &b" "[..], REPORT_UNKNOWN].concat()))
+            }
         }
     }
 
@@ -84,12 +84,12 @@ impl Keyspace {
     /// Notes whether the running transaction returns data, or stores it in another key.
     #[cold]
     pub(crate) fn note_lost_reads(&mut self, steps: &[Step<'_>]) {
+        let reads_data = |command: &Command| {
+            let is_read_of_keys = !command.is_write() && !command.keys.is_empty();
+            is_read_of_keys || command.is_script() || command.has(Props::READS_DATA)
+        };
         let has_reads = steps.iter().any(|step| match step {
-            Step::Command { args, .. } => named(args).is_some_and(|command| {
-                !command.is_write() && !command.keys.is_empty()
-                    || command.is_script()
-                    || command.has(Props::READS_DATA)
-            }),
+            Step::Command { args, .. } => named(args).is_some_and(reads_data),
             Step::Local(_) => false,
         });
         self.with_journal(|_, journal| journal.deferred().has_reads = has_reads);
@@ -104,18 +104,17 @@ impl Keyspace {
         Some(journal.mark())
     }
 
-    /// `start` is the result of [`Self::begin_lost_request`].
+    /// Makes the effects of a request depend on the lack of a retry. `start` is the result of
+    /// [`Self::begin_lost_request`].
     #[cold]
     pub(crate) fn end_lost_request(&mut self, start: Mark, (session, n): (u64, u64), user: u64, hash: u64) {
         self.with_journal(|_, journal| {
             journal.deferred().observations.push(Observation::Request([session, n, hash]));
             journal.deferred().request = None;
+
             let args = format!("{session} {n} {user:x} {hash:x}").split(' ').map(Into::into).collect();
-            journal.guard(
-                start,
-                Guard::Retry,
-                &[Condition { at: None, source: IS_NEW_REQUEST.to_vec(), args }],
-            );
+            let is_new = Condition { at: None, source: IS_NEW_REQUEST.to_vec(), args };
+            journal.guard(start, Guard::Retry, &[is_new]);
         });
     }
 }

@@ -7,13 +7,13 @@ use quorate_data::encodings::EncodingRules;
 use quorate_data::number::format_f64;
 use quorate_data::value::Value;
 use quorate_resp::encode_command;
+use quorate_script::embed_lua;
 
 use super::translate::KeyWriter;
 use crate::state::storage::table::Record;
 
-/// A script that executes its arguments if the server knows the command. An unknown command sent directly
-/// would abort the whole transaction.
-pub(crate) const IF_KNOWN: &[u8] = b"redis.pcall(unpack(ARGV))";
+/// Executes its arguments if the server knows the command.
+pub(crate) const IF_KNOWN: &[u8] = embed_lua!(OneLine, "if_known.lua");
 /// The most TTLs in one slice of a full sync, and the most members or IDs in one command.
 pub(super) const AT_ONCE: usize = 2048;
 
@@ -44,15 +44,20 @@ pub struct MemberTtls {
 impl MemberTtls {
     /// The commands for the next TTLs. Empty at the end.
     pub fn next_commands(&mut self) -> Vec<u8> {
-        let (mut out, mut room) = (Vec::new(), AT_ONCE);
-        while let Some((db, Record { key, value, .. })) = self.records.last().filter(|_| room > 0) {
+        let mut out = Vec::new();
+        let mut room = AT_ONCE;
+        while room > 0
+            && let Some((db, Record { key, value, .. })) = self.records.last()
+        {
             encode_command(&mut out, &["SELECT", &db.to_string()]);
-            for (ms, member) in
-                value.expirations().map(|all| all.iter_from(self.sent)).into_iter().flatten().take(room)
-            {
+            let unsent = value.expirations().map(|all| all.iter_from(self.sent)).into_iter().flatten();
+            for (ms, member) in unsent.take(room) {
                 encode_command(&mut out, &member_expiry_line(key.as_bytes(), value, &ms.to_string(), member));
-                (self.sent, room) = (self.sent + 1, room - 1);
+                self.sent += 1;
+                room -= 1;
             }
+
+            // Without room, the record may have further TTLs.
             if room > 0 {
                 self.records.pop();
                 self.sent = 0;
@@ -88,40 +93,74 @@ impl KeyWriter<'_> {
                 deadlines.iter_from(0).map(|(_, name)| name).take_while(|name| !new.has_member(rules, name)),
             );
         }
-        let [add, remove, persist] = match new {
-            Value::Hash(_) => ["HSET", "HDEL", "HPERSIST"],
-            Value::Set(_) => ["SADD", "SREM", "SPERSIST"],
-            _ => ["ZADD", "ZREM", "ZPERSIST"],
-        };
-        let (mut count, mut gone) = (old.member_count(), Vec::new());
-        for name in &names {
-            let [before, after] = [old, new].map(|value| member_args(value, name, rules));
+
+        let mut count = old.member_count();
+        let mut gone = Vec::new();
+        for name in names {
+            let before = member_args(old, name, rules);
+            let after = member_args(new, name, rules);
             count = count + usize::from(after.is_some()) - usize::from(before.is_some());
-            let Some(words) = &after else {
-                gone.extend(before.map(|_| *name));
-                continue;
-            };
-            let mut replica_ms = old.expiry_of(name);
-            // A replica that lags may regard the member as expired, and then neither renews nor keeps it. So
-            // it is written again.
-            let changes_ttl = replica_ms.is_some() && replica_ms != new.expiry_of(name);
-            if before != after || changes_ttl {
-                self.line(add, &words.iter().map(Vec::as_slice).collect::<Vec<_>>());
-                // HSET removes the TTL of a field. SADD and ZADD keep that of a member.
-                replica_ms = replica_ms.filter(|_| add != "HSET");
-                // At the target of lost writes the member may have expired, and has then just been added
-                // without its TTL.
-                replica_ms = replica_ms.filter(|_| changes_ttl || self.journal.deferred.is_none());
-            }
-            match new.expiry_of(name) {
-                same if same == replica_ms => {}
-                Some(ms) => self.member_expiry(new, ms, name),
-                None => self.line_if_known(persist, &[member_expiry_command(new)[1].as_bytes(), b"1", name]),
+            match &after {
+                Some(words) => self.member(name, words, before != after, old, new),
+                None if before.is_some() => gone.push(name),
+                None => {}
             }
         }
+
         // Removals come last, because removing the last member would delete the key.
-        gone.chunks(AT_ONCE).for_each(|names| self.line(remove, names));
+        for names in gone.chunks(AT_ONCE) {
+            self.line(MemberCommands::of(new).remove, names);
+        }
         count == new.member_count()
+    }
+
+    /// Writes the value and the TTL of a member that `new` has. `words` are its [`member_args`].
+    fn member(&mut self, name: &[u8], words: &[Vec<u8>], has_new_value: bool, old: &Value, new: &Value) {
+        let commands = MemberCommands::of(new);
+        // The expiry time that the receiver has after the commands so far.
+        let mut replica_ms = old.expiry_of(name);
+
+        // A replica that lags may regard the member as expired, and then neither renews nor keeps it. So it
+        // is written again.
+        let changes_ttl = replica_ms.is_some() && replica_ms != new.expiry_of(name);
+        if has_new_value || changes_ttl {
+            self.line(commands.add, &words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+
+            // HSET removes the TTL of a field. SADD and ZADD keep that of a member.
+            let has_lost_ttl = matches!(new, Value::Hash(_));
+            // At the target of lost writes the member may have expired, and has then just been added without
+            // its TTL.
+            let may_lack_ttl = !changes_ttl && self.journal.deferred.is_some();
+            if has_lost_ttl || may_lack_ttl {
+                replica_ms = None;
+            }
+        }
+
+        match new.expiry_of(name) {
+            same if same == replica_ms => {}
+            Some(ms) => self.member_expiry(new, ms, name),
+            None => {
+                let [_, keyword] = member_expiry_command(new);
+                self.line_if_known(commands.persist, &[keyword.as_bytes(), b"1", name]);
+            }
+        }
+    }
+}
+
+/// The commands that change the members of one type.
+struct MemberCommands {
+    add: &'static str,
+    remove: &'static str,
+    persist: &'static str,
+}
+
+impl MemberCommands {
+    fn of(value: &Value) -> Self {
+        match value {
+            Value::Hash(_) => Self { add: "HSET", remove: "HDEL", persist: "HPERSIST" },
+            Value::Set(_) => Self { add: "SADD", remove: "SREM", persist: "SPERSIST" },
+            _ => Self { add: "ZADD", remove: "ZREM", persist: "ZPERSIST" },
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use std::io;
 use quorate_data::encodings::EncodingRules;
 use quorate_data::types::queue::{Job, Queue, State};
 use quorate_data::{level, rdb};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_resp::Value;
 
 use super::{Connection, accepted, send_in_databases, words};
@@ -58,9 +58,8 @@ pub(super) fn conflicts(
     jobs: &[EndedJob],
     aborts: usize,
 ) -> io::Result<Vec<String>> {
-    if is_injected(Bug::ReplayRemovesReplacedJob) {
-        return Ok(Vec::new());
-    }
+    inject!(ReplayRemovesReplacedJob => return Ok(Vec::new()));
+
     // A busy queue has usually completed them, and is then not watched.
     let open = open_jobs(cluster, jobs)?;
     if open.is_empty() {
@@ -70,31 +69,36 @@ pub(super) fn conflicts(
         return Ok(vec!["clients keep changing its queue, and may replace a job that it ends".into()]);
     }
 
-    let watches = open.iter().map(|(job, _)| (job.queue.0, words(&[b"WATCH", &job.queue.1])));
+    let watches = open.iter().map(|open| &open.job.queue).map(|(db, key)| (*db, words(&[b"WATCH", key])));
     for reply in send_in_databases(cluster, watches)? {
         accepted(reply)?;
     }
 
-    let replaced = open_jobs(cluster, jobs)?.into_iter().filter(|(_, is_replaced)| *is_replaced);
-    Ok(replaced
-        .map(|(job, _)| {
-            format!(
+    // A client may have replaced a job before the WATCH, so the jobs are read again.
+    let mut reasons = Vec::new();
+    for OpenJob { job, has_other_due_time } in open_jobs(cluster, jobs)? {
+        if has_other_due_time {
+            let (_, queue) = &job.queue;
+            reasons.push(format!(
                 "job {} of queue {} may have been requested again since the fork",
                 shortened(&job.id),
-                shortened(&job.queue.1)
-            )
-        })
-        .collect())
+                shortened(queue)
+            ));
+        }
+    }
+    Ok(reasons)
 }
 
-/// The jobs that the cluster still has with the same number of attempts, and whether each has another due
-/// time.
-fn open_jobs<'a>(
-    cluster: &mut dyn Connection,
-    jobs: &'a [EndedJob],
-) -> io::Result<Vec<(&'a EndedJob, bool)>> {
+/// A job that the cluster still has with the same number of attempts, so that a merge would end it.
+struct OpenJob<'a> {
+    job: &'a EndedJob,
+    has_other_due_time: bool,
+}
+
+fn open_jobs<'a>(cluster: &mut dyn Connection, jobs: &'a [EndedJob]) -> io::Result<Vec<OpenJob<'a>>> {
     let query = |job: &EndedJob| {
-        (job.queue.0, words(&[b"QINFO", &job.queue.1, b"ID", Job::uid(job.number).as_bytes()]))
+        let (db, queue) = &job.queue;
+        (*db, words(&[b"QINFO", queue, b"ID", Job::uid(job.number).as_bytes()]))
     };
 
     let mut open = Vec::new();
@@ -106,11 +110,12 @@ fn open_jobs<'a>(
         let reply = accepted(reply)?;
         let field = |name| reply.as_array()?.chunks(2).find(|pair| pair[0].as_str() == Some(name))?.get(1);
 
-        if field("id").and_then(Value::as_bytes) == Some(&job.id)
+        let is_open = field("id").and_then(Value::as_bytes) == Some(&job.id)
             && field("tries").and_then(Value::as_int) == Some(job.tries.into())
-            && field("state").and_then(Value::as_str) != Some("done")
-        {
-            open.push((job, field("due-ms").and_then(Value::as_int) != Some(job.due_ms as i64)));
+            && field("state").and_then(Value::as_str) != Some("done");
+        if is_open {
+            let has_other_due_time = field("due-ms").and_then(Value::as_int) != Some(job.due_ms as i64);
+            open.push(OpenJob { job, has_other_due_time });
         }
     }
     Ok(open)

@@ -13,7 +13,7 @@ use std::io;
 
 use quorate_data::encodings::EncodingRules;
 use quorate_data::{level, rdb};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_resp::Value;
 use quorate_script::Sha;
 use xxhash_rust::xxh3::xxh3_64;
@@ -22,6 +22,7 @@ use super::{Connection, accepted, send_in_databases, words};
 use crate::lost_writes::Words;
 use crate::lost_writes::contents::{LOCK_DIGEST, MISSING, digest, preview};
 use crate::lost_writes::infer::number;
+use crate::lost_writes::scripts::STAMP;
 use crate::state::keyspace::is_past;
 use crate::state::regions::changeset::to_bytes;
 use crate::state::timelines::deferred_effects::DbKey;
@@ -48,6 +49,7 @@ pub(super) struct Found {
     pub(super) differs: bool,
     /// It is missing, and counts as changed only because the node's record of deletions is incomplete.
     pub(super) may_be_new: bool,
+    /// Its preview, and why the node cannot tell whether it has changed.
     pub(super) value: String,
 }
 
@@ -90,12 +92,13 @@ impl<'a> Versions<'a> {
         })
     }
 
-    /// A key that seems to have expired may have been flushed before.
+    /// Whether the node can show that no write has touched the key after `version`. A key that seems to have
+    /// expired may have been flushed before.
     fn is_untouched_since(&self, version: u64, has_expired: bool) -> bool {
-        if is_injected(Bug::ReplayComparesOnlyValues) {
-            return true;
-        }
-        self.written <= version && (!has_expired || self.flushed <= version)
+        inject!(ReplayComparesOnlyValues => return true);
+
+        let may_be_flushed = has_expired && self.flushed > version;
+        self.written <= version && !may_be_flushed
     }
 }
 
@@ -176,8 +179,8 @@ pub(super) fn stamp_field((db, key): &DbKey) -> Vec<u8> {
 }
 
 /// The command that stores the stamp of a key.
-pub(super) fn store_stamp(state_key: &[u8], at: &DbKey) -> Words {
-    words(&[b"EVAL", include_bytes!("stamp.lua"), b"2", state_key, &at.1, at.0.to_string().as_bytes()])
+pub(super) fn store_stamp(state_key: &[u8], (db, key): &DbKey) -> Words {
+    words(&[b"EVAL", STAMP, b"2", state_key, key, db.to_string().as_bytes()])
 }
 
 /// Watches keys, and compares them.
@@ -192,8 +195,13 @@ pub(super) fn compare(
     }
     let mut for_each_key =
         |name: &[u8]| send_in_databases(cluster, keys.keys().map(|(db, key)| (*db, words(&[name, key]))));
-    let watch: &[u8] = if is_injected(Bug::ReplayDoesNotWatch) { b"EXISTS" } else { b"WATCH" };
-    for_each_key(watch)?.into_iter().try_for_each(|reply| accepted(reply).map(drop))?;
+
+    // A write before the WATCH shows in the reads, and a later one aborts the transaction.
+    let mut watch: &[u8] = b"WATCH";
+    inject!(ReplayDoesNotWatch => watch = b"EXISTS");
+    for reply in for_each_key(watch)? {
+        accepted(reply)?;
+    }
 
     let payloads = for_each_key(b"DUMP")?;
     let expiries = for_each_key(b"PEXPIRETIME")?;
@@ -208,70 +216,129 @@ pub(super) fn compare(
     let mut found = BTreeMap::new();
     for (index, (at, expected)) in keys.iter().enumerate() {
         let expiry = accepted(expiries[index].clone())?.as_int().unwrap_or(0);
-        let (current, mut value) = decode(&payloads[index], expiry.max(0) as u64)?;
-        let has_expired = |expiry_ms| current == Base::Missing && is_past(expiry_ms, now_ms);
-        let has_base = match expected.base {
-            Base::Unknown | Base::Missing => current == Base::Missing,
-            base @ Base::Present { expiry_ms, .. } => current == base || has_expired(expiry_ms),
+        let (contents, preview) = decode(&payloads[index], expiry.max(0) as u64)?;
+        let current = CurrentKey {
+            contents,
+            preview,
+            payload: payloads[index].as_bytes().unwrap_or_default(),
+            expiry,
+            stamp: accepted(stamps[index].clone())?,
+            versions: Versions::parse(&versions[index]),
+            now_ms,
         };
-
-        let stamp = accepted(stamps[index].clone())?;
-        let mut may_be_new = false;
-        let is_unchanged = match (Versions::parse(&versions[index]), Stamp::parse(&stamp)) {
-            (None, _) => {
-                value.push_str(" (this node cannot tell when it was written)");
-                false
-            }
-            (Some(versions), Some(stamp)) => {
-                let sha = Sha::of(payloads[index].as_bytes().unwrap_or_default()).to_string();
-                let is_gone = has_expired(stamp.expiry.max(0) as u64);
-                let is_untouched = match positions[&stamp.generation].split_once(' ') {
-                    Some((log, version)) if log == versions.log => {
-                        versions.is_untouched_since(version.parse().unwrap_or(0), is_gone)
-                    }
-                    // The stamp is in another log. Without a known fork, the key is one that the replay has
-                    // created.
-                    _ => *expected.fork == Fork::Unknown,
-                };
-                is_untouched && (is_gone || (stamp.expiry, stamp.sha) == (expiry, &sha))
-            }
-            _ if stamp.as_bytes().is_some() => false,
-            (Some(versions), None) => {
-                let may_have_existed = match expected.base {
-                    Base::Unknown => versions.written > 0,
-                    base => base != Base::Missing,
-                };
-                may_be_new = current == Base::Missing
-                    && !matches!(expected.base, Base::Present { .. })
-                    && versions.recorded <= versions.fork;
-                (may_be_new && creates_missing)
-                    || has_base
-                        && versions
-                            .is_untouched_since(versions.fork, may_have_existed && current == Base::Missing)
-            }
-        };
-
-        let differs = !has_base && expected.base != Base::Unknown;
-        may_be_new &= !is_unchanged;
-        if may_be_new {
-            value.push_str(" (no deletion is on record: --create-missing assumes that there was none)");
-        }
-        found.insert((*at).clone(), Found { is_changed: !is_unchanged, differs, may_be_new, value });
+        found.insert((*at).clone(), current.compare(expected, &positions, creates_missing));
     }
     Ok(found)
 }
 
+/// What the cluster has replied about one key.
+struct CurrentKey<'a> {
+    contents: Base,
+    preview: String,
+    /// The reply to DUMP. Empty if there is no payload.
+    payload: &'a [u8],
+    /// The reply to PEXPIRETIME.
+    expiry: i64,
+    /// Its field in the hash of stamps: a [`Stamp`], [`CHANGED`] or null.
+    stamp: Value,
+    versions: Option<Versions<'a>>,
+    now_ms: u64,
+}
+
+impl CurrentKey<'_> {
+    /// Decides whether the key has changed. `positions` are those of [`Stamps::positions`].
+    fn compare(
+        self,
+        expected: &Expected<'_>,
+        positions: &BTreeMap<u64, String>,
+        creates_missing: bool,
+    ) -> Found {
+        let mut lacks_deletion = false;
+        let is_unchanged = match (&self.versions, Stamp::parse(&self.stamp)) {
+            // An equal value alone proves nothing.
+            (None, _) => false,
+            (Some(versions), Some(stamp)) => {
+                self.is_as_stamped(versions, &stamp, &positions[&stamp.generation], expected.fork)
+            }
+            // An earlier batch has marked it as changed.
+            (Some(_), None) if self.stamp.as_bytes().is_some() => false,
+            (Some(versions), None) => {
+                lacks_deletion = self.is_missing()
+                    && !matches!(expected.base, Base::Present { .. })
+                    && versions.recorded <= versions.fork;
+                (lacks_deletion && creates_missing) || self.is_as_at_fork(versions, expected.base)
+            }
+        };
+        let may_be_new = lacks_deletion && !is_unchanged;
+        let differs = !self.has_base(expected.base) && expected.base != Base::Unknown;
+
+        let mut value = self.preview;
+        if self.versions.is_none() {
+            value.push_str(" (this node cannot tell when it was written)");
+        }
+        if may_be_new {
+            value.push_str(" (no deletion is on record: --create-missing assumes that there was none)");
+        }
+        Found { is_changed: !is_unchanged, differs, may_be_new, value }
+    }
+
+    fn is_missing(&self) -> bool {
+        self.contents == Base::Missing
+    }
+
+    /// Whether the key is missing, and this expiry time has passed.
+    fn has_expired(&self, expiry_ms: u64) -> bool {
+        self.is_missing() && is_past(expiry_ms, self.now_ms)
+    }
+
+    /// Whether the key has these contents, or they have expired. Only a missing key matches unknown ones.
+    fn has_base(&self, base: Base) -> bool {
+        match base {
+            Base::Unknown | Base::Missing => self.is_missing(),
+            Base::Present { expiry_ms, .. } => self.contents == base || self.has_expired(expiry_ms),
+        }
+    }
+
+    /// Whether a key that the replay has not written is unchanged since the fork.
+    fn is_as_at_fork(&self, versions: &Versions<'_>, base: Base) -> bool {
+        let may_have_existed = match base {
+            Base::Unknown => versions.written > 0,
+            Base::Missing => false,
+            Base::Present { .. } => true,
+        };
+        let seems_expired = may_have_existed && self.is_missing();
+        self.has_base(base) && versions.is_untouched_since(versions.fork, seems_expired)
+    }
+
+    /// Whether a key is unchanged since the replay has written it. `position` has the log and the version of
+    /// the stamp's generation.
+    fn is_as_stamped(&self, versions: &Versions<'_>, stamp: &Stamp<'_>, position: &str, fork: &Fork) -> bool {
+        let has_expired = self.has_expired(stamp.expiry.max(0) as u64);
+        let has_contents = stamp.expiry == self.expiry && stamp.sha == Sha::of(self.payload).to_string();
+
+        let is_untouched = match position.split_once(' ') {
+            Some((log, version)) if log == versions.log => {
+                versions.is_untouched_since(version.parse().unwrap_or(0), has_expired)
+            }
+            // The stamp is in another log. Without a known fork, the key is one that the replay has created.
+            _ => *fork == Fork::Unknown,
+        };
+        is_untouched && (has_expired || has_contents)
+    }
+}
+
+/// The time of the cluster, which decides what has expired.
 fn time_ms(cluster: &mut dyn Connection) -> io::Result<u64> {
     let time = accepted(cluster.send(vec![words(&[b"TIME"])])?.remove(0))?;
-    let part = |at: usize| number::<u64>(time.as_array()?.get(at)?.as_bytes()?);
-    Ok(part(0).unwrap_or(0) * 1000 + part(1).unwrap_or(0) / 1000)
+    let [seconds, micros] = [0, 1].map(|at| number::<u64>(time.as_array()?.get(at)?.as_bytes()?));
+    Ok(seconds.unwrap_or(0) * 1000 + micros.unwrap_or(0) / 1000)
 }
 
 /// The contents and the preview of a key, from its reply to DUMP.
 fn decode(reply: &Value, expiry_ms: u64) -> io::Result<(Base, String)> {
     let present = |digest| Base::Present { digest, expiry_ms };
     if let Some(why) = reply.as_error() {
-        // Any other error says nothing of the key.
+        // DUMP refuses a lock. Any other error says nothing of the key.
         let is_refused = why.starts_with("ERR") || why.starts_with("WRONGTYPE");
         return if is_refused {
             Ok((present(LOCK_DIGEST), format!("not shown ({why})")))

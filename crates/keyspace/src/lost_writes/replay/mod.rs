@@ -10,12 +10,14 @@
 //! | module | contents |
 //! |---|---|
 //! | `keys` | whether a key has changed |
+//! | `definitions` | whether a user, a setting, a function library or a search index has changed |
 //! | `jobs` | whether a job was requested again |
 //! | `withheld` | the dependencies on withheld writes |
 //! | `retries` | the requests that clients have retried |
 //! | `ttls` | the TTL of a key whose later writes are not applied |
 //! | `queries` | the node's side |
 
+mod definitions;
 pub(super) mod jobs;
 mod keys;
 mod queries;
@@ -26,22 +28,19 @@ mod withheld;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use quorate_inject::{Bug, is_injected};
 use quorate_resp::Value;
 
-use super::contents::{MISSING, shortened};
+use super::contents::shortened;
 use super::infer::number;
 use super::{PROGRESS_KEY, Words};
 use crate::state::timelines::deferred_effects::DbKey;
-use crate::state::timelines::definitions::{ALIASES, LIBRARY, SETTING, USER};
-use crate::state::timelines::footprint::{Base, Footprint, Hazard, Role, Usage};
+use crate::state::timelines::footprint::{Footprint, Hazard, Role};
+use definitions::Overwrite;
 use keys::{CHANGED, Expected, Found, Stamps, compare, stamp_field, store_stamp};
 use retries::Retries;
 use ttls::RestoredTtls;
 use withheld::WithheldEffects;
 
-/// The most characters of a definition that are shown.
-const SHOWN_DEFINITION: usize = 300;
 /// Precedes the number of a dropped write in the set of withheld ones.
 const DROPPED_PREFIX: &str = "dropped ";
 
@@ -63,7 +62,7 @@ pub struct Options {
     pub skip: BTreeSet<u64>,
     /// The writes to apply although they would be withheld.
     pub overwrite: BTreeSet<u64>,
-    /// The same for all writes.
+    /// Applies all writes that would be withheld, except changes of users and settings.
     pub overwrites_all: bool,
     /// A missing key counts as unchanged unless the node has a record of its deletion.
     pub creates_missing: bool,
@@ -87,18 +86,24 @@ impl Decision {
     /// Whether this command of the write is sent.
     #[must_use]
     pub fn sends(&self, command: &Words) -> bool {
-        let is_request = || matches!(&command[..], [name, source, ..] if name == b"EVAL" && memchr::memmem::find(source, b"ONCERESTORE").is_some());
         match self {
             Self::Apply => true,
-            Self::Retried => command[0] == b"SELECT" || is_request(),
+            Self::Retried => command[0] == b"SELECT" || is_script_of_request(command),
             Self::Withhold(_) | Self::Omit => false,
         }
     }
 
     /// Whether it drops a write that has further effects at the end of the file.
     fn drops_later_effects(&self, write: &Footprint) -> bool {
-        *self == Self::Omit && !(write.additions.is_empty() && write.earlier_ttls.is_empty())
+        let has_later_effects = !write.additions.is_empty() || !write.earlier_ttls.is_empty();
+        *self == Self::Omit && has_later_effects
     }
+}
+
+/// Whether a command is a script that first checks for a retry of its ONCE request.
+fn is_script_of_request(command: &Words) -> bool {
+    let [name, source, ..] = &command[..] else { return false };
+    name == b"EVAL" && memchr::memmem::find(source, b"ONCERESTORE").is_some()
 }
 
 /// The transaction for a batch. Its own commands run in database 0.
@@ -131,6 +136,7 @@ pub struct Planner {
     dropped: BTreeSet<u64>,
     /// Whether an earlier run has left withheld writes.
     had_withheld: bool,
+    /// The effects of the writes that this run has withheld or dropped in earlier batches.
     effects: WithheldEffects,
     retries: Retries,
     /// The keys that were found changed, with their values then. They are not watched again, so a busy key
@@ -140,10 +146,22 @@ pub struct Planner {
     aborts: usize,
 }
 
+/// What the decisions on the earlier writes of a batch mean for the later ones. The planner itself changes
+/// only when the transaction has been executed, because that may abort.
+struct BatchState {
+    /// The keys that were compared.
+    found: BTreeMap<DbKey, Found>,
+    effects: WithheldEffects,
+    ttls: RestoredTtls,
+    /// The withheld writes of the whole file, after these decisions.
+    withheld_count: usize,
+}
+
 fn words(words: &[&[u8]]) -> Words {
     words.iter().map(|word| word.to_vec()).collect()
 }
 
+/// Turns an error reply into an error.
 fn accepted(reply: Value) -> io::Result<Value> {
     match reply {
         Value::Error(why) => Err(io::Error::other(why)),
@@ -157,11 +175,13 @@ fn send_in_databases(
     commands: impl Iterator<Item = (usize, Words)>,
 ) -> io::Result<Vec<Value>> {
     let mut replies = Vec::new();
-    for of_database in Vec::from_iter(commands).chunk_by(|a, b| a.0 == b.0) {
-        let mut lines = vec![words(&[b"SELECT", of_database[0].0.to_string().as_bytes()])];
+    for of_database in Vec::from_iter(commands).chunk_by(|(db, _), (next_db, _)| db == next_db) {
+        let (db, _) = &of_database[0];
+        let mut lines = vec![words(&[b"SELECT", db.to_string().as_bytes()])];
         lines.extend(of_database.iter().map(|(_, line)| line.clone()));
         lines.push(words(&[b"SELECT", b"0"]));
 
+        // If the first SELECT has failed, the replies are about the keys of another database.
         let mut all = cluster.send(lines)?;
         accepted(all.remove(0))?;
         replies.extend(all.into_iter().take(of_database.len()));
@@ -213,12 +233,11 @@ impl Planner {
     /// If the cluster does not answer.
     pub fn resume(&mut self, cluster: &mut dyn Connection, done: u64) -> io::Result<()> {
         let members = accepted(cluster.send(vec![words(&[b"SMEMBERS", &self.withheld_key])])?.remove(0))?;
-        let members = members.as_array().unwrap_or_default();
-        self.withheld = members.iter().filter_map(|it| number(it.as_bytes()?)).collect();
-        self.dropped = members
-            .iter()
-            .filter_map(|it| number(it.as_bytes()?.strip_prefix(DROPPED_PREFIX.as_bytes())?))
-            .collect();
+        let members = || members.as_array().unwrap_or_default().iter().filter_map(Value::as_bytes);
+        self.withheld = members().filter_map(number).collect();
+        self.dropped =
+            members().filter_map(|it| number(it.strip_prefix(DROPPED_PREFIX.as_bytes())?)).collect();
+
         self.had_withheld = !self.withheld.is_empty();
         self.done = done;
         self.retries.ask(cluster)
@@ -234,10 +253,9 @@ impl Planner {
     /// Whether this run must decide on a write.
     #[must_use]
     pub fn is_pending(&self, number: u64, write: &Footprint) -> bool {
-        number > self.done
-            || self.withheld.contains(&number)
-            || self.dropped.contains(&number)
-            || (self.had_withheld && write.role != Role::Effect)
+        // A withheld write that this run applies may suspend a TTL or skip an addition again.
+        let cleans_up = self.had_withheld && write.role != Role::Effect;
+        number > self.done || self.withheld.contains(&number) || self.dropped.contains(&number) || cleans_up
     }
 
     /// The number of withheld writes.
@@ -257,73 +275,37 @@ impl Planner {
     /// # Errors
     /// If the cluster does not answer, or another run has applied one of the writes.
     pub fn plan(&mut self, cluster: &mut dyn Connection, batch: &Batch<'_>) -> io::Result<Plan> {
-        debug_assert!(batch.len() == 1 || batch.iter().all(|(_, write)| !write.needs_own_batch()));
+        debug_assert!(
+            batch.len() == 1 || batch.iter().all(|(_, write)| !write.needs_own_batch()),
+            "the checks of later writes must see the result of a write that needs its own batch"
+        );
         self.watch_withheld(cluster, batch)?;
+
         let mut plan = Plan::default();
-        let mut found = self.compare_keys(cluster, batch, &mut plan)?;
-
-        let mut in_batch = WithheldEffects::default();
-        let mut ttls = RestoredTtls::default();
-        let mut withheld_count = self.withheld.len();
+        let mut state = BatchState {
+            found: self.compare_keys(cluster, batch, &mut plan)?,
+            effects: WithheldEffects::default(),
+            ttls: RestoredTtls::default(),
+            withheld_count: self.withheld.len(),
+        };
         for &(number, write) in batch {
-            let needed = in_batch.needed_by(write).or(self.effects.needed_by(write));
-            let decision = match write.role {
-                _ if self.options.skip.contains(&number) || self.dropped.contains(&number) => Decision::Omit,
-                Role::ResumesTtl if ttls.has_key_of(write) => Decision::Omit,
-                Role::DeletesSkipped if withheld_count > 0 => Decision::Omit,
-                Role::DeletesSkipped | Role::ResumesTtl => Decision::Apply,
-                // In a file of release 0.2.0, a retried request repeats the effects that earlier writes would
-                // have overwritten.
-                Role::Effect
-                    if self.retries.contains(number) && (write.source.is_some() || needed.is_none()) =>
-                {
-                    Decision::Retried
-                }
-                Role::Effect => self.decide(cluster, (number, write), needed, &found)?,
-            };
-
-            match decision {
-                Decision::Apply => ttls.note_applied(write),
-                Decision::Retried => {}
-                Decision::Withhold(_) | Decision::Omit => ttls.note_unapplied(write, |at| {
-                    number > self.done
-                        && found.get(at).is_some_and(|key| !key.is_changed)
-                        && !in_batch.has_written(at)
-                        && !self.effects.has_written(at)
-                }),
-            }
-            if decision.drops_later_effects(write) {
-                in_batch.add_dropped(number, write);
-            }
-
-            withheld_count -= usize::from(self.withheld.contains(&number));
-            match decision {
-                Decision::Withhold(_) => {
-                    in_batch.add(number, write);
-                    withheld_count += 1;
-                }
-                // Later writes have relied on effects that the cluster will not get.
-                Decision::Retried | Decision::Omit => {
-                    for (at, _) in write.keys.iter().filter(|(_, key)| key.usage != Usage::Reads) {
-                        found
-                            .entry(at.clone())
-                            .and_modify(|found| (found.is_changed, found.may_be_new) = (true, false));
-                    }
-                }
-                Decision::Apply => {}
-            }
+            let decision = self.decide(cluster, number, write, &state)?;
+            self.follow_decision(number, write, &decision, &mut state);
             plan.decisions.push(decision);
         }
 
-        plan.after.extend(ttls.commands());
-        self.add_bookkeeping(&mut plan, batch, &found);
+        plan.after.extend(state.ttls.commands());
+        self.add_bookkeeping(&mut plan, batch, &state.found);
+        // The transaction counts as aborted until `commit`.
         self.aborts += 1;
         Ok(plan)
     }
 
     /// Notes that the transaction of a plan has been executed.
     pub fn commit(&mut self, batch: &Batch<'_>, plan: &Plan) {
+        debug_assert_eq!(batch.len(), plan.decisions.len(), "the plan is that of this batch");
         self.aborts = 0;
+
         for (&(number, write), decision) in batch.iter().zip(&plan.decisions) {
             if let Decision::Withhold(_) = decision {
                 self.withheld.insert(number);
@@ -338,16 +320,16 @@ impl Planner {
         }
     }
 
-    /// The progress does not advance for a withheld write, so this keeps two runs from both applying it.
+    /// Keeps two runs from both applying a withheld write, for which the progress does not advance. The other
+    /// run either has removed it from the set already, or aborts this transaction when it does.
     fn watch_withheld(&self, cluster: &mut dyn Connection, batch: &Batch<'_>) -> io::Result<()> {
         if !batch.iter().any(|(number, _)| self.withheld.contains(number)) {
             return Ok(());
         }
+
         let mut lines = vec![words(&[b"WATCH", &self.withheld_key])];
         let numbers = batch.iter().filter_map(|(number, _)| self.withheld.get(number));
-        lines.extend(
-            numbers.map(|number| words(&[b"SISMEMBER", &self.withheld_key, number.to_string().as_bytes()])),
-        );
+        lines.extend(numbers.map(|number| self.on_withheld(b"SISMEMBER", *number)));
 
         for reply in cluster.send(lines)? {
             if accepted(reply)?.as_int() == Some(0) {
@@ -383,65 +365,64 @@ impl Planner {
         let stamps = Stamps::read(cluster, &self.stamps_key)?;
         plan.before.push(stamps.next_generation());
         found.extend(compare(cluster, &stamps, &unknown, self.options.creates_missing)?);
+
         let changed = found.iter().filter(|(_, found)| found.is_changed);
         self.changed.extend(changed.map(|(at, found)| (at.clone(), found.clone())));
         Ok(found)
     }
 
-    /// Applies the rule to one write. `needed` is a withheld write that it depends on.
+    /// Decides on one write of a batch.
     fn decide(
         &self,
         cluster: &mut dyn Connection,
-        (number, write): (u64, &Footprint),
+        number: u64,
+        write: &Footprint,
+        state: &BatchState,
+    ) -> io::Result<Decision> {
+        if self.options.skip.contains(&number) || self.dropped.contains(&number) {
+            return Ok(Decision::Omit);
+        }
+
+        match write.role {
+            // The final TTL may be that of a write that is not applied.
+            Role::ResumesTtl if state.ttls.has_key_of(write) => return Ok(Decision::Omit),
+            // A later run needs the set for the withheld writes.
+            Role::DeletesSkipped if state.withheld_count > 0 => return Ok(Decision::Omit),
+            Role::DeletesSkipped | Role::ResumesTtl => return Ok(Decision::Apply),
+            Role::Effect => {}
+        }
+
+        let needed = state.effects.needed_by(write).or(self.effects.needed_by(write));
+        // In a file of release 0.2.0, a retried request repeats the effects that earlier writes would have
+        // overwritten. So it must wait for those.
+        let waits_if_retried = write.source.is_none() && needed.is_some();
+        if self.retries.contains(number) && !waits_if_retried {
+            return Ok(Decision::Retried);
+        }
+        self.apply_rule(cluster, number, write, needed, &state.found)
+    }
+
+    /// Applies a write unless there is a reason to withhold it. `needed` is a withheld write that it depends
+    /// on.
+    fn apply_rule(
+        &self,
+        cluster: &mut dyn Connection,
+        number: u64,
+        write: &Footprint,
         needed: Option<u64>,
         found: &BTreeMap<DbKey, Found>,
     ) -> io::Result<Decision> {
         let mut reasons = Vec::from_iter(needed.map(|earlier| format!("it depends on write {earlier}")));
-        reasons.extend(
-            self.retries
-                .undone_by(number, write)
-                .map(|later| format!("it could undo write {later}, which its client has retried")),
-        );
-        if self.retries.is_unknown(number) {
-            reasons.push("the cluster does not know whether its client has retried it".into());
-        }
-        if write.is_unbounded || !write.databases.is_empty() {
-            reasons.push("it may change data that it does not name".into());
-        }
-        reasons.extend(write.hazards.iter().map(|hazard| hazard.reason().into()));
-
-        for (at, key) in write.keys.iter().filter(|(_, key)| key.is_checked) {
-            let current =
-                found.get(at).ok_or_else(|| io::Error::other("the file has changed during the replay"))?;
-            if current.is_changed {
-                let name = format!("key {} in database {}", shortened(&at.1), at.0);
-                reasons.push(conflict(&name, current.differs, key.lost_value.as_deref(), &current.value));
-            }
-        }
+        self.check_hazards(number, write, &mut reasons);
+        check_keys(write, found, &mut reasons)?;
 
         let is_named = self.options.overwrite.contains(&number);
-        let mut may_overwrite = is_named || self.options.overwrites_all;
-        for (name, base) in &write.definitions {
-            let is_protected = name.starts_with(USER) || name.starts_with(SETTING);
-            if !self.watch_definition(cluster, name)? && (is_protected || name.starts_with(LIBRARY)) {
-                reasons.push(format!(
-                    "only cluster version 9 can watch {name}: complete the upgrade, or use \
-                     --overwrite while nobody changes it"
-                ));
-            }
-
-            let Some(current) = changed_definition(cluster, name, *base)? else { continue };
-            reasons.push(conflict(name, *base != Base::Unknown, None, &current));
-            if is_protected && *base == Base::Unknown {
-                reasons
-                    .push(format!("if you know that it has not, apply this write with --overwrite {number}"));
-                may_overwrite &= is_named;
-            } else if is_protected {
-                reasons.push("a replay never overwrites a changed user or setting".into());
-                may_overwrite = false;
-            }
-        }
-        if may_overwrite {
+        let overwrites = match definitions::check(cluster, &self.options, number, write, &mut reasons)? {
+            Overwrite::Allowed => is_named || self.options.overwrites_all,
+            Overwrite::ByNumber => is_named,
+            Overwrite::Never => false,
+        };
+        if overwrites {
             return Ok(Decision::Apply);
         }
 
@@ -449,78 +430,147 @@ impl Planner {
         if reasons.is_empty() {
             return Ok(Decision::Apply);
         }
-        let netted = BTreeSet::from_iter(write.netted_keys.iter().chain(write.earlier_ttls.keys()));
-        reasons.extend(netted.into_iter().map(|(db, key)| {
-            format!(
+
+        // The file has only the net result for these keys, so the replay cannot withhold all of the write.
+        for (db, key) in BTreeSet::from_iter(write.netted_keys.iter().chain(write.earlier_ttls.keys())) {
+            reasons.push(format!(
                 "check key {} in database {db}: other writes may include this one's TTL or removals",
                 shortened(key)
-            )
-        }));
+            ));
+        }
         Ok(Decision::Withhold(reasons))
     }
 
-    /// Makes the transaction abort if a definition changes from now on. Returns false below cluster
-    /// version 9.
-    fn watch_definition(&self, cluster: &mut dyn Connection, name: &str) -> io::Result<bool> {
-        if is_injected(Bug::ReplayDoesNotWatchDefinitions) {
-            return Ok(true);
+    /// Adds the reasons to withhold a write that no comparison of keys can show.
+    fn check_hazards(&self, number: u64, write: &Footprint, reasons: &mut Vec<String>) {
+        if let Some(later) = self.retries.undone_by(number, write) {
+            reasons.push(format!("it could undo write {later}, which its client has retried"));
         }
-        let query =
-            words(&[b"QUORATE", b"DIGEST", b"WATCH", self.options.key_prefix.as_bytes(), name.as_bytes()]);
-        let reply = cluster.send(vec![query])?.remove(0);
-        let Some(key) = reply.as_bytes() else { return Ok(false) };
+        if self.retries.is_unknown(number) {
+            reasons.push("the cluster does not know whether its client has retried it".into());
+        }
+        if write.is_unbounded || !write.databases.is_empty() {
+            reasons.push("it may change data that it does not name".into());
+        }
+        reasons.extend(write.hazards.iter().map(|hazard| hazard.reason().into()));
+    }
 
-        accepted(cluster.send(vec![words(&[b"WATCH", key])])?.remove(0))?;
-        Ok(true)
+    /// Notes what a decision means for the later writes of its batch.
+    fn follow_decision(&self, number: u64, write: &Footprint, decision: &Decision, state: &mut BatchState) {
+        match decision {
+            Decision::Apply => state.ttls.note_applied(write),
+            Decision::Retried => {}
+            Decision::Withhold(_) | Decision::Omit => state.ttls.note_unapplied(write, |at| {
+                let is_first_decision = number > self.done;
+                let is_unchanged = state.found.get(at).is_some_and(|key| !key.is_changed);
+                let lacks_earlier_write = state.effects.has_written(at) || self.effects.has_written(at);
+                is_first_decision && is_unchanged && !lacks_earlier_write
+            }),
+        }
+
+        if decision.drops_later_effects(write) {
+            state.effects.add_dropped(number, write);
+        }
+        if self.withheld.contains(&number) {
+            state.withheld_count -= 1;
+        }
+
+        match decision {
+            Decision::Withhold(_) => {
+                state.effects.add(number, write);
+                state.withheld_count += 1;
+            }
+            // Later writes have relied on effects that the cluster will not get.
+            Decision::Retried | Decision::Omit => {
+                for at in write.written_keys() {
+                    if let Some(found) = state.found.get_mut(at) {
+                        found.is_changed = true;
+                        found.may_be_new = false;
+                    }
+                }
+            }
+            Decision::Apply => {}
+        }
     }
 
     /// Adds the commands that store the state after a batch.
     fn add_bookkeeping(&self, plan: &mut Plan, batch: &Batch<'_>, found: &BTreeMap<DbKey, Found>) {
-        let on_withheld =
-            |name: &[u8], number: u64| words(&[name, &self.withheld_key, number.to_string().as_bytes()]);
-        let mark_dropped = |number: &u64| {
-            words(&[b"SADD", &self.withheld_key, format!("{DROPPED_PREFIX}{number}").as_bytes()])
-        };
-        let mark_changed = |at: &DbKey| words(&[b"HSET", &self.stamps_key, &stamp_field(at), CHANGED]);
         // A later run may take a key that may be new for unchanged. If a write creates it meanwhile, it
         // differs from its base.
-        plan.before.extend(
-            found
-                .iter()
-                .filter(|(_, found)| found.is_changed && !found.may_be_new)
-                .map(|(at, _)| mark_changed(at)),
-        );
+        for (at, key) in found {
+            debug_assert!(key.is_changed || !key.may_be_new, "a key that may be new counts as changed");
+            if key.is_changed && !key.may_be_new {
+                plan.before.push(self.mark_changed(at));
+            }
+        }
 
         let mut stamped = BTreeSet::new();
         for (&(number, write), decision) in batch.iter().zip(&plan.decisions) {
-            match (decision, self.withheld.contains(&number)) {
-                (Decision::Withhold(_), _) => plan.before.push(on_withheld(b"SADD", number)),
-                (_, true) => plan.before.push(on_withheld(b"SREM", number)),
-                (_, false) => {}
+            if let Decision::Withhold(_) = decision {
+                plan.before.push(self.on_withheld(b"SADD", number));
+            } else if self.withheld.contains(&number) {
+                plan.before.push(self.on_withheld(b"SREM", number));
             }
             if decision.drops_later_effects(write) {
-                plan.before.push(mark_dropped(&number));
+                plan.before.push(self.mark_dropped(number));
             }
             if *decision != Decision::Apply {
                 continue;
             }
 
-            let written = write.keys.iter().filter(|(_, key)| key.usage != Usage::Reads).map(|(at, _)| at);
-            stamped.extend(
-                written.filter(|at| self.last_check.get(*at) > Some(&number) && !found[*at].is_changed),
-            );
+            // A later check must not take this write for a change by a client. A changed key gets no stamp,
+            // so that it stays changed.
+            for at in write.written_keys() {
+                let is_checked_later = self.last_check.get(at) > Some(&number);
+                if is_checked_later && !found[at].is_changed {
+                    stamped.insert(at);
+                }
+            }
 
             // The write may delete the state, or move it to another database.
             if write.databases.contains(&None) || write.databases.contains(&Some(0)) {
                 plan.before.push([words(&[b"DEL"]), self.state_keys()].concat());
                 let others = self.withheld.iter().filter(|other| **other != number);
-                plan.after.extend(others.map(|other| on_withheld(b"SADD", *other)));
-                plan.after.extend(self.dropped.iter().map(mark_dropped));
-                plan.after.extend(self.changed.keys().map(mark_changed));
+                plan.after.extend(others.map(|other| self.on_withheld(b"SADD", *other)));
+                plan.after.extend(self.dropped.iter().map(|dropped| self.mark_dropped(*dropped)));
+                plan.after.extend(self.changed.keys().map(|at| self.mark_changed(at)));
             }
         }
         plan.after.extend(stamped.into_iter().map(|at| store_stamp(&self.stamps_key, at)));
     }
+
+    /// A command on the set of withheld writes.
+    fn on_withheld(&self, command: &[u8], number: u64) -> Words {
+        words(&[command, &self.withheld_key, number.to_string().as_bytes()])
+    }
+
+    /// The command that tells later runs that a write was dropped.
+    fn mark_dropped(&self, number: u64) -> Words {
+        words(&[b"SADD", &self.withheld_key, format!("{DROPPED_PREFIX}{number}").as_bytes()])
+    }
+
+    /// The command that tells later runs that a key has changed.
+    fn mark_changed(&self, at: &DbKey) -> Words {
+        words(&[b"HSET", &self.stamps_key, &stamp_field(at), CHANGED])
+    }
+}
+
+/// Adds a reason for each checked key of a write that the cluster has changed.
+fn check_keys(
+    write: &Footprint,
+    found: &BTreeMap<DbKey, Found>,
+    reasons: &mut Vec<String>,
+) -> io::Result<()> {
+    for (at @ (db, name), key) in write.keys.iter().filter(|(_, key)| key.is_checked) {
+        // The scan of the file has noted each checked key, so all of them were compared.
+        let current =
+            found.get(at).ok_or_else(|| io::Error::other("the file has changed during the replay"))?;
+        if current.is_changed {
+            let name = format!("key {} in database {db}", shortened(name));
+            reasons.push(conflict(&name, current.differs, key.lost_value.as_deref(), &current.value));
+        }
+    }
+    Ok(())
 }
 
 /// Describes a key or a definition with both values.
@@ -530,25 +580,4 @@ fn conflict(name: &str, differs: bool, lost: Option<&str>, current: &str) -> Str
         "{name} {verb} changed since the fork\n    lost:    {}\n    cluster: {current}",
         lost.unwrap_or("as this write leaves it")
     )
-}
-
-/// The current text of a definition, unless it is unchanged.
-fn changed_definition(cluster: &mut dyn Connection, name: &str, base: Base) -> io::Result<Option<String>> {
-    // DBSIZE makes the node catch up with all logs.
-    let mut replies = cluster
-        .send(vec![words(&[b"DBSIZE"]), words(&[b"QUORATE", b"DIGEST", b"DEFINITION", name.as_bytes()])])?;
-    accepted(replies.remove(0))?;
-    if let Some(why) = replies[0].as_error() {
-        return Ok(Some(format!("unknown, because the node refuses the query: {why}")));
-    }
-
-    let text = replies[0].as_str();
-    let is_unchanged = match base {
-        // The removal of an index destroys only the aliases that it has now.
-        _ if name.starts_with(ALIASES) && text.is_none() => true,
-        // A missing user may have been deleted, and must not regain access.
-        Base::Unknown => text.is_none() && !name.starts_with(USER),
-        base => base == Base::of_definition(text),
-    };
-    Ok((!is_unchanged).then(|| text.unwrap_or(MISSING).chars().take(SHOWN_DEFINITION).collect()))
 }

@@ -9,6 +9,7 @@ use crate::lost_writes::infer::number;
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::Regions;
 use crate::state::regions::changeset::from_bytes;
+use crate::state::timelines::deletions::LastWrite;
 use crate::state::timelines::footprint::Fork;
 
 /// How many names are tried to find a key that belongs to this log.
@@ -39,13 +40,8 @@ impl Keyspace {
             }
             (b"KEY", [fork, db, key]) => {
                 let fork = hex::decode(fork).ok().and_then(|bytes| from_bytes(&bytes).ok());
-                self.reply_versions(
-                    logs,
-                    &fork.ok_or(CommandError::SYNTAX)?,
-                    integer(db)? as usize,
-                    key,
-                    reply,
-                );
+                let fork = fork.ok_or(CommandError::SYNTAX)?;
+                self.reply_versions(logs, &fork, integer(db)? as usize, key, reply);
             }
             (b"WATCH", [prefix, name]) => match self.key_that_watches(prefix, name) {
                 Some(key) => reply.bulk(&key),
@@ -55,8 +51,10 @@ impl Keyspace {
                 Some(text) => reply.bulk(text.as_bytes()),
                 None => reply.null(),
             },
-            (b"REQUEST", [session, n, hash]) => reply
-                .int(self.has_retry(integer(session)?, integer(n)?, integer(hash)?).map_or(-1, i64::from)),
+            (b"REQUEST", [session, n, hash]) => {
+                let has_retry = self.has_retry(integer(session)?, integer(n)?, integer(hash)?);
+                reply.int(has_retry.map_or(-1, i64::from));
+            }
             _ => return Ok(false),
         }
         Ok(true)
@@ -66,14 +64,20 @@ impl Keyspace {
     /// that is unknown.
     fn has_retry(&self, session: u64, n: u64, hash: u64) -> Option<bool> {
         let sessions = &self.meta.sessions;
+        if let Some(done) = sessions.result(session, n) {
+            let is_from_replay = done.reply.as_deref() == Some(REPLY_LOST);
+            return Some(done.hash == hash && !is_from_replay);
+        }
+
         // Below cluster version 8, only the memory of this node has the requests after a fork.
         let records = [&sessions.retries, &sessions.local_retries];
-        match sessions.result(session, n) {
-            Some(done) => Some(done.hash == hash && done.reply.as_deref() != Some(REPLY_LOST)),
-            None if records.iter().any(|it| it.contains(session, n)) => Some(true),
-            None => (sessions.accepts(session, n) || records.iter().any(|it| it.covers(session, n)))
-                .then_some(false),
+        if records.iter().any(|it| it.contains(session, n)) {
+            return Some(true);
         }
+
+        // The lack of a trace counts only if a retry would have left one.
+        let would_know = sessions.accepts(session, n) || records.iter().any(|it| it.covers(session, n));
+        would_know.then_some(false)
     }
 
     /// A key of this log whose WATCH covers a definition.
@@ -92,24 +96,29 @@ impl Keyspace {
             return reply.null();
         }
 
-        let [recorded, mut written] = self.last_write_of(db, key);
+        let LastWrite { recorded, bound: mut written } = self.last_write_of(db, key);
         if !self.exists_at(db, key, 0) {
-            // It may have been deleted in another log or region.
-            let may_have_had = |log: &&Self| db < log.databases() && log.last_write_of(db, key) != [0; 2];
-            written = written.max(match (fork, self.regions()) {
-                (Fork::Region { seen, .. }, Some(regions)) => {
-                    regions.last_unseen_removal(self.hash(key), seen)
-                }
-                (Fork::Unknown, _) if logs.iter().any(may_have_had) => 1,
-                (Fork::Unknown, regions) => regions.is_some_and(Regions::has_joined_after_removal).into(),
-                _ => self.settings.arrived_version,
-            });
+            written = written.max(self.last_deletion_elsewhere(logs, fork, db, key));
         }
 
         reply.array(5);
         reply.bulk(format!("{}/{}", hex::encode(self.meta.cluster_id), self.shard()).as_bytes());
         for version in [self.version_at(fork), written, self.databases[db].flushed_version, recorded] {
             reply.int(version as i64);
+        }
+    }
+
+    /// An upper bound on the version at which another log or region may have deleted a missing key. This log
+    /// has no record of such a deletion.
+    fn last_deletion_elsewhere(&self, logs: &[&Self], fork: &Fork, db: usize, key: &[u8]) -> u64 {
+        let may_have_had = |log: &&Self| db < log.databases() && log.last_write_of(db, key).bound > 0;
+        match (fork, self.regions()) {
+            (Fork::Region { seen, .. }, Some(regions)) => regions.last_unseen_removal(self.hash(key), seen),
+            // An unknown fork has version 0, so 1 counts as a change.
+            (Fork::Unknown, _) if logs.iter().any(may_have_had) => 1,
+            (Fork::Unknown, regions) => regions.is_some_and(Regions::has_joined_after_removal).into(),
+            // Its slot may have migrated to this log after the deletion.
+            _ => self.settings.arrived_version,
         }
     }
 

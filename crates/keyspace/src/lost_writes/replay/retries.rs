@@ -16,13 +16,16 @@ const QUERIES_MAX: usize = 1024;
 /// A request, with the number of its write and the keys that it writes.
 struct Request {
     number: u64,
+    /// Its session, its sequence number and its hash.
     id: [u64; 3],
     keys: Vec<(DbKey, Usage)>,
 }
 
+/// What the cluster knows of the requests of a file.
 #[derive(Default)]
 pub(super) struct Retries {
     unasked: Vec<Request>,
+    /// The writes whose requests the cluster has executed.
     numbers: BTreeSet<u64>,
     /// The writes whose requests the cluster may have executed and forgotten.
     unknown: BTreeSet<u64>,
@@ -31,17 +34,20 @@ pub(super) struct Retries {
 }
 
 impl Retries {
+    /// Notes the request of a write, if it has one.
     pub(super) fn scan(&mut self, number: u64, write: &Footprint) {
         let keys = write.keys.iter().map(|(at, key)| (at.clone(), key.usage));
         self.unasked.extend(write.request.map(|id| Request { number, id, keys: keys.collect() }));
     }
 
-    /// If a retry comes later, the script of the request still skips it.
+    /// Asks the cluster which of the requests it has executed. If a retry comes later, the script of the
+    /// request still skips it.
     pub(super) fn ask(&mut self, cluster: &mut dyn Connection) -> io::Result<()> {
         let query = |request: &Request| {
             let [session, n, hash] = request.id.map(|number| number.to_string().into_bytes());
             words(&[b"QUORATE", b"DIGEST", b"REQUEST", &session, &n, &hash])
         };
+
         for requests in std::mem::take(&mut self.unasked).chunks(QUERIES_MAX) {
             let replies = cluster.send(requests.iter().map(query).collect())?;
             for (request, reply) in requests.iter().zip(replies) {
@@ -51,6 +57,7 @@ impl Retries {
                         self.by_key.extend(request.keys.iter().map(|key| (key.clone(), request.number)));
                     }
                     Some(0) => {}
+                    // Also an error, which says nothing of the request.
                     _ => _ = self.unknown.insert(request.number),
                 }
             }

@@ -4,22 +4,18 @@ use std::collections::BTreeMap;
 
 use super::words;
 use crate::lost_writes::Words;
-use crate::lost_writes::keys::{RESUME_TTL, SUSPENDED_MS};
+use crate::lost_writes::scripts::{RESUME_TTL_IN_DB, SHORTEN_TTL_IN_DB};
+use crate::lost_writes::ttls::SUSPENDED_MS;
 use crate::state::timelines::deferred_effects::DbKey;
 use crate::state::timelines::footprint::{EarlierTtl, Footprint, Usage};
-
-/// Replaces the expiry time in the first argument by that in the second.
-const SHORTEN_TTL: &[u8] =
-    b"if ARGV[2] ~= '0' and math.max(redis.call('PEXPIRETIME', KEYS[1]), 0) == tonumber(ARGV[1]) then \
-    redis.call('PEXPIREAT', KEYS[1], ARGV[2]) end";
-/// Begins a script whose last argument is its database.
-const SELECT: &[u8] = b"redis.call('SELECT', ARGV[#ARGV]) ";
 
 /// The TTLs that keys get after the writes of one batch.
 #[derive(Default)]
 pub(super) struct RestoredTtls(BTreeMap<DbKey, EarlierTtl>);
 
 impl RestoredTtls {
+    /// Notes a write that is withheld or dropped.
+    ///
     /// `is_as_found` tells whether a key is as this write has found it. Otherwise a client may have set what
     /// looks like an extended TTL.
     pub(super) fn note_unapplied(&mut self, write: &Footprint, is_as_found: impl Fn(&DbKey) -> bool) {
@@ -30,7 +26,7 @@ impl RestoredTtls {
         }
     }
 
-    /// The operator may apply a later write, which then decides the TTL.
+    /// Notes a write that is applied. If the operator applies it after a withheld one, it decides the TTL.
     pub(super) fn note_applied(&mut self, write: &Footprint) {
         self.0.retain(|at, ttl| match ttl {
             EarlierTtl::Suspended(_) => !write.earlier_ttls.contains_key(at),
@@ -38,19 +34,21 @@ impl RestoredTtls {
         });
     }
 
+    /// Whether a key of this write gets an earlier TTL, which the final one of the file must not replace.
     pub(super) fn has_key_of(&self, write: &Footprint) -> bool {
         write.keys.keys().any(|at| self.0.contains_key(at))
     }
 
+    /// The commands that set the TTLs. Each selects its own database.
     pub(super) fn commands(self) -> impl Iterator<Item = Words> {
         self.0.into_iter().map(|((db, key), ttl)| {
             let (source, numbers) = match ttl {
-                EarlierTtl::Suspended(ms) => (RESUME_TTL, vec![SUSPENDED_MS, ms, ms, db as u64]),
+                EarlierTtl::Suspended(ms) => (RESUME_TTL_IN_DB, vec![SUSPENDED_MS, ms, ms, db as u64]),
                 EarlierTtl::Extended { earlier_ms, last_ms } => {
-                    (SHORTEN_TTL, vec![last_ms, earlier_ms, db as u64])
+                    (SHORTEN_TTL_IN_DB, vec![last_ms, earlier_ms, db as u64])
                 }
             };
-            let mut line = words(&[b"EVAL", &[SELECT, source].concat(), b"1", &key]);
+            let mut line = words(&[b"EVAL", source, b"1", &key]);
             line.extend(numbers.iter().map(|number| number.to_string().into_bytes()));
             line
         })

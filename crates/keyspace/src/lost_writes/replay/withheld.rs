@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use crate::state::timelines::deferred_effects::DbKey;
 use crate::state::timelines::footprint::{Footprint, Usage};
 
-/// Each value is the number of a withheld write.
+/// What the withheld writes would have changed. Each value is the number of a withheld write.
 #[derive(Default)]
 pub(super) struct WithheldEffects {
     written_keys: BTreeMap<DbKey, u64>,
@@ -19,11 +19,17 @@ pub(super) struct WithheldEffects {
 }
 
 impl WithheldEffects {
+    /// Notes a withheld write.
     pub(super) fn add(&mut self, number: u64, write: &Footprint) {
         for (at, key) in &write.keys {
-            self.written_keys.extend((key.usage != Usage::Reads).then(|| (at.clone(), number)));
-            self.changed_keys.extend((key.usage == Usage::Changes).then(|| (at.clone(), number)));
+            if key.usage != Usage::Reads {
+                self.written_keys.insert(at.clone(), number);
+            }
+            if key.usage == Usage::Changes {
+                self.changed_keys.insert(at.clone(), number);
+            }
         }
+
         self.databases.extend(write.databases.iter().map(|db| (*db, number)));
         self.definitions.extend(write.definitions.keys().map(|name| (name.clone(), number)));
         self.add_dropped(number, write);
@@ -34,20 +40,21 @@ impl WithheldEffects {
         self.additions.extend(write.additions.iter().map(|addition| (*addition, number)));
     }
 
-    pub(super) fn has_written(&self, at: &DbKey) -> bool {
+    /// Whether a withheld write would have written a key, also by a flush or a swap.
+    pub(super) fn has_written(&self, at @ (db, _): &DbKey) -> bool {
         self.written_keys.contains_key(at)
-            || self.databases.contains_key(&Some(at.0))
+            || self.databases.contains_key(&Some(*db))
             || self.databases.contains_key(&None)
     }
 
     /// The last withheld write that a write depends on.
     pub(super) fn needed_by(&self, write: &Footprint) -> Option<u64> {
-        if is_injected(Bug::ReplayIgnoresWithheldWrites) {
-            return None;
-        }
-        let by_keys = write.keys.iter().flat_map(|(at, key)| {
+        inject!(ReplayIgnoresWithheldWrites => return None);
+
+        let by_keys = write.keys.iter().flat_map(|(at @ (db, _), key)| {
+            // A key that is only added to is not checked, and additions do not wait for each other.
             let keys = if key.is_checked { &self.written_keys } else { &self.changed_keys };
-            [keys.get(at), self.databases.get(&Some(at.0)), self.databases.get(&None)]
+            [keys.get(at), self.databases.get(&Some(*db)), self.databases.get(&None)]
         });
         let by_definitions = write.definitions.keys().map(|name| self.definitions.get(name));
         let by_additions = write.needs.iter().map(|addition| self.additions.get(addition));

@@ -1,121 +1,70 @@
-//! The scripts in the lost-writes file of a removed region.
+//! The Lua scripts in the lost-writes file of a removed region. Each file in `lua` describes its arguments.
+//!
+//! Released files contain these scripts, and a replay recognizes them by their bytes. So only the comments
+//! and the layout of a Lua file may change, which [`quorate_script::embed`] removes.
 
-use crate::lost_writes::checks::is_unchanged;
-use crate::lost_writes::modules::execute;
+use quorate_script::embed_lua;
+
 use crate::lost_writes::{SCRIPT_ARGS_MAX, SCRIPT_BYTES_MAX};
 use crate::state::regions::note::Executed;
 
-/// A script whose first argument is the expiry time that its key had before the void writes, or 0. It sets
-/// `is_new` if the key is missing, and `has_expired` if that time has passed too. A write leaves such a key
-/// missing, because the end of the file restores it as a whole.
-macro_rules! on_key {
-    ($($body:expr),+) => {
-        concat!(
-            "local now, is_new = redis.call('TIME'), redis.call('EXISTS', KEYS[1]) == 0 ",
-            "local function is_past(ms) return ms ~= '0' and now[1] * 1000 + now[2] / 1000 >= tonumber(ms) \
-             end ",
-            "local has_expired = is_new and is_past(ARGV[1]) ",
-            "local function conflict(text) return redis.error_reply('CONFLICT ' .. KEYS[1] .. text) end ",
-            $($body),+
-        )
-        .as_bytes()
-    };
-}
-
-/// A script that changes a part of its key. The second argument is an expiry time or 0, which only a new key
-/// gets (R167). The third is 1 if the key's TTL is inherited. Otherwise, once that time has passed, a key
-/// with a TTL is a newer one.
-macro_rules! on_part {
-    ($($body:expr),+) => {
-        on_key!(
-            "if has_expired then return end local failure if ARGV[3] == '0' and is_past(ARGV[2]) and \
-             redis.call('PTTL', KEYS[1]) > 0 then return conflict(' is newer') end ",
-            $($body),+,
-            " if is_new and ARGV[2] ~= '0' then redis.call('PEXPIREAT', KEYS[1], ARGV[2]) end return failure"
-        )
-    };
-}
-
-/// The same for a member. The next arguments are the member, its expiry time and an earlier one, or 0. It
-/// sets `ms` to the member's expiry time in the target, 0 without one, or nil if the member is missing.
-macro_rules! on_member {
-    ($body:literal) => {
-        on_part!(
-            "local function on_member(name, ...) local letter, args = ({hash = 'H', set = 'S', zset = \
-             'Z'})[redis.call('TYPE', KEYS[1]).ok], {...} for _, word in ipairs({letter == 'H' and 'FIELDS' \
-             or 'MEMBERS', 1, ARGV[4]}) do args[#args + 1] = word end return letter and redis.call(letter .. \
-             name, KEYS[1], unpack(args))[1] or -2 end local function expire(...) if ARGV[5] == '0' then \
-             on_member('PERSIST') else on_member('PEXPIREAT', ARGV[5], ...) end end local ms, has_ended = \
-             on_member('PEXPIRETIME'), is_past(ARGV[5]) or is_past(ARGV[2]) ms = ms > -2 and math.max(ms, 0) \
-             or nil ",
-            $body
-        )
-    };
-}
-
-/// The further arguments are a command without its key.
-pub(crate) const WRITE: &[u8] = on_part!("redis.call(ARGV[4], KEYS[1], unpack(ARGV, 5))");
-/// The same for a JSON document or a filter. The command follows the number of the words of its checks, and
-/// those words.
-pub(crate) const WRITE_CHECKED: &[u8] = on_part!(
-    is_unchanged!(),
-    execute!(),
-    "if is_new and is_past(ARGV[2]) then return end \
-     if not is_unchanged(5, 4 + ARGV[4]) then return conflict(' has newer contents') end \
-     failure = execute(unpack(ARGV, 5 + ARGV[4]))"
+/// Changes a part of a key.
+pub(crate) const WRITE: &[u8] =
+    embed_lua!(OneLine, "lua/on_key.lua", "lua/part_begin.lua", "lua/write.lua", "lua/part_end.lua");
+/// Changes a JSON document or a filter, if it passes its checks.
+pub(crate) const WRITE_CHECKED: &[u8] = embed_lua!(
+    OneLine,
+    "lua/on_key.lua",
+    "lua/part_begin.lua",
+    "../../lost_writes/lua/checks.lua",
+    "../../lost_writes/lua/execute.lua",
+    "lua/write_checked.lua",
+    "lua/part_end.lua"
 );
-/// The further arguments are an index, the new element and the old one. That must be at the index, or occur
-/// once.
-pub(super) const REPLACE_ELEMENT: &[u8] = on_key!(
-    "if has_expired then return end local found = redis.call('LINDEX', KEYS[1], ARGV[2]) == ARGV[4] and \
-     {ARGV[2]} or redis.call('LPOS', KEYS[1], ARGV[4], 'COUNT', 2) if #found ~= 1 then return \
-     redis.error_reply('CONFLICT the element of an LSET has moved or is gone') end redis.call('LSET', \
-     KEYS[1], found[1], ARGV[3])"
-);
-/// The further arguments are those of XADD. An entry whose ID is taken gets a new one.
-pub(crate) const ADD_ENTRY: &[u8] = on_part!(
-    "if type(redis.pcall('XADD', KEYS[1], unpack(ARGV, 4))) == 'table' then redis.call('XADD', KEYS[1], '*', \
-     unpack(ARGV, 5)) end"
-);
-/// The further arguments are a time, an expiry time or 0, and a command without its key. From that time on
-/// the command removes the key, so it runs only if the key has that expiry time. Another one may be that of a
-/// newer lock.
-pub(super) const REMOVE: &[u8] = on_key!(
-    "if not is_new and is_past(ARGV[2]) and math.max(redis.call('PEXPIRETIME', KEYS[1]), 0) ~= \
-     tonumber(ARGV[3]) then return conflict(' would be removed, but may be newer') end redis.call(ARGV[4], \
-     KEYS[1], unpack(ARGV, 5))"
-);
-/// The further arguments are the new expiry time, the one that it has replaced, and 1 if the write had a
-/// condition. It does not shorten a TTL that the target has changed, nor extend that of a newer lock. The
-/// first argument is 0 unless the file cannot restore the key. The fifth is the expiry time for a key that
-/// still has the replaced one.
-pub(super) const EXPIRE: &[u8] = on_key!(
-    "if has_expired and not is_past(ARGV[2]) then return conflict(' has expired') end local is_unchanged = \
-     math.max(redis.call('PEXPIRETIME', KEYS[1]), 0) == tonumber(ARGV[3]) if ARGV[is_unchanged and 5 or 2] \
-     == '0' then redis.call('PERSIST', KEYS[1]) elseif is_unchanged then redis.call('PEXPIREAT', KEYS[1], \
-     ARGV[5]) elseif ARGV[4] == '0' or redis.call('TYPE', KEYS[1]).ok ~= 'string' then \
-     redis.call('PEXPIREAT', KEYS[1], ARGV[2], 'GT') end"
-);
-/// The further arguments are an expiry time or 0, and a DUMP payload.
+/// Repeats LSET on the same element.
+pub(super) const REPLACE_ELEMENT: &[u8] = embed_lua!(OneLine, "lua/on_key.lua", "lua/replace_element.lua");
+/// Adds a stream entry.
+pub(crate) const ADD_ENTRY: &[u8] =
+    embed_lua!(OneLine, "lua/on_key.lua", "lua/part_begin.lua", "lua/add_entry.lua", "lua/part_end.lua");
+/// Deletes a key or writes an expired value, unless the key may be newer.
+pub(super) const REMOVE: &[u8] = embed_lua!(OneLine, "lua/on_key.lua", "lua/remove.lua");
+/// Changes the TTL of a key.
+pub(super) const EXPIRE: &[u8] = embed_lua!(OneLine, "lua/on_key.lua", "lua/expire.lua");
+/// Restores a key that has expired.
 pub(crate) const RESTORE_IF_EXPIRED: &[u8] =
-    on_key!("if has_expired then redis.call('RESTORE', KEYS[1], ARGV[2], ARGV[3], 'ABSTTL') end");
-/// The earlier time is the one that the write has replaced.
-pub(super) const EXPIRE_MEMBER: &[u8] = on_member!(
-    "if not ms and not has_ended then return conflict(' lacks the member') end \
-     if ms == tonumber(ARGV[6]) then expire() else expire('GT') end"
+    embed_lua!(OneLine, "lua/on_key.lua", "lua/restore_if_expired.lua");
+/// Changes the TTL of a member.
+pub(super) const EXPIRE_MEMBER: &[u8] = embed_lua!(
+    OneLine,
+    "lua/on_key.lua",
+    "lua/part_begin.lua",
+    "lua/on_member.lua",
+    "lua/expire_member.lua",
+    "lua/part_end.lua"
 );
-/// The earlier time is the one that the write has set. A command follows, as for [`WRITE`].
-pub(super) const SET_MEMBER: &[u8] = on_member!(
-    "if ms and is_past(ARGV[5]) and (ms > 0 or ARGV[6] ~= '0') then return conflict(' may have a newer \
-     member') end redis.call(ARGV[7], KEYS[1], unpack(ARGV, 8)) expire()"
+/// Writes a member with a TTL.
+pub(super) const SET_MEMBER: &[u8] = embed_lua!(
+    OneLine,
+    "lua/on_key.lua",
+    "lua/part_begin.lua",
+    "lua/on_member.lua",
+    "lua/set_member.lua",
+    "lua/part_end.lua"
 );
-/// The same for an increment, which keeps a TTL. A member that had one has existed.
-pub(super) const INCREMENT_MEMBER: &[u8] = on_member!(
-    "if ms and ms > 0 and is_past(ARGV[5]) and ARGV[6] == '0' then return conflict(' has a newer member') \
-     end if not ms and is_past(ARGV[6]) and not has_ended then failure = conflict(' lacked the member, which \
-     has counted from 0') end redis.call(ARGV[7], KEYS[1], unpack(ARGV, 8)) if not ms then expire() end"
+/// Increments a member with a TTL.
+pub(super) const INCREMENT_MEMBER: &[u8] = embed_lua!(
+    OneLine,
+    "lua/on_key.lua",
+    "lua/part_begin.lua",
+    "lua/on_member.lua",
+    "lua/increment_member.lua",
+    "lua/part_end.lua"
 );
 
+/// Ends the script of a ONCE request. The file is sent as it is, so even its comments must stay.
+const RUN_REQUEST: &str = include_str!("lua/request.lua");
+
+/// The scripts that the script of a request can contain.
 const SCRIPTS: [&[u8]; 10] = [
     WRITE,
     WRITE_CHECKED,
@@ -129,46 +78,88 @@ const SCRIPTS: [&[u8]; 10] = [
     INCREMENT_MEMBER,
 ];
 
+/// The words of a command.
 pub(super) type Line = Vec<Vec<u8>>;
 /// Commands with their databases.
 pub(super) type Write = Vec<(usize, Line)>;
 
-/// Joins the commands of a ONCE request, if they fit. They are skipped if the target has executed that
-/// request.
+/// Joins the commands of a ONCE request into one script, which the target skips if it has executed that
+/// request. Commands that do not fit a script stay as they are.
 pub(super) fn as_request(session: u64, Executed { n, user, hash, .. }: &Executed, write: Write) -> Write {
+    // Scripts cannot call scripts, so those of the commands become functions.
     let is_call = |line: &Line, source: &[u8]| line.starts_with(&script(source, b"", [])[..2]);
-    let used = Vec::from_iter(
-        SCRIPTS.into_iter().filter(|source| write.iter().any(|(_, line)| is_call(line, source))),
-    );
-    let functions = Vec::from_iter(
-        used.iter().map(|source| format!("function(KEYS, ARGV) {} end", String::from_utf8_lossy(source))),
-    );
-    let source = format!("local functions = {{{}}}\n{}", functions.join(", "), include_str!("request.lua"));
+    let is_used = |source: &&[u8]| write.iter().any(|(_, line)| is_call(line, source));
+    let used = Vec::from_iter(SCRIPTS.into_iter().filter(is_used));
 
     let head = [
         "EVAL".into(),
-        source,
+        request_source(&used),
         "0".into(),
         session.to_string(),
         n.to_string(),
         format!("{user:x}"),
         format!("{hash:x}"),
     ];
-    let mut all = Line::from(head.map(String::into_bytes));
+    let mut joined = Line::from(head.map(String::into_bytes));
     for (db, line) in &write {
         let words = match used.iter().position(|source| is_call(line, source)) {
+            // The number of the function replaces `EVAL source 1`.
             Some(at) => [&[(at + 1).to_string().into_bytes()], &line[3..]].concat(),
             None => line.clone(),
         };
-        all.extend([*db, words.len()].map(|number| number.to_string().into_bytes()).into_iter().chain(words));
+        joined.push(db.to_string().into_bytes());
+        joined.push(words.len().to_string().into_bytes());
+        joined.extend(words);
     }
-    if !write.is_empty() && fits_script(&all) { vec![(write[0].0, all)] } else { write }
+
+    match write.first() {
+        Some((db, _)) if fits_script(&joined) => vec![(*db, joined)],
+        _ => write,
+    }
 }
 
+/// The script of a request whose commands call these scripts.
+fn request_source(scripts: &[&[u8]]) -> String {
+    let as_function =
+        |source: &&[u8]| format!("function(KEYS, ARGV) {} end", String::from_utf8_lossy(source));
+    let functions = Vec::from_iter(scripts.iter().map(as_function));
+    format!("local functions = {{{}}}\n{RUN_REQUEST}", functions.join(", "))
+}
+
+/// The call of a script with one key.
 pub(super) fn script<'a>(source: &'a [u8], key: &'a [u8], args: impl IntoIterator<Item = &'a [u8]>) -> Line {
     [b"EVAL", source, b"1", key].into_iter().chain(args).map(<[u8]>::to_vec).collect()
 }
 
 pub(super) fn fits_script(line: &Line) -> bool {
     line.len() < SCRIPT_ARGS_MAX && line.iter().map(Vec::len).sum::<usize>() < SCRIPT_BYTES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::lost_writes::scripts::tests::{assert_compiles, assert_pinned};
+
+    #[test]
+    fn scripts_keep_their_released_bytes() {
+        assert_pinned(&[
+            (WRITE, "7fa8fd7228722ded"),
+            (WRITE_CHECKED, "33c96c6517e3d9d4"),
+            (REPLACE_ELEMENT, "f8d73be804c36ba9"),
+            (ADD_ENTRY, "91b203822b2c8e36"),
+            (REMOVE, "e7594bae991a80a0"),
+            (EXPIRE, "3254d451635b324c"),
+            (RESTORE_IF_EXPIRED, "4c4c64f086880ce8"),
+            (EXPIRE_MEMBER, "a19b9d0673165a81"),
+            (SET_MEMBER, "f9276fe67ef4a1e8"),
+            (INCREMENT_MEMBER, "a73e88ef84c4d791"),
+            (RUN_REQUEST.as_bytes(), "24c918ca7ac56509"),
+        ]);
+    }
+
+    #[test]
+    fn scripts_compile() {
+        SCRIPTS.into_iter().for_each(assert_compiles);
+        assert_compiles(request_source(&SCRIPTS).as_bytes());
+    }
 }

@@ -47,6 +47,7 @@ pub(crate) struct ChangedQueue {
 /// What must be true at the target for a lost write to be repeated.
 #[derive(Debug)]
 pub(crate) struct Condition {
+    /// The key of its script, if that has one.
     pub(crate) at: Option<DbKey>,
     /// A script that gets the key and `args`. It returns true, false for a conflict, an error, or 0 to skip
     /// the write without an error.
@@ -67,6 +68,7 @@ pub(crate) struct Fallback {
 /// A ONCE request that the target may have executed too.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LostRequest {
+    /// The number of additions before it.
     pub(crate) first_addition: usize,
 }
 
@@ -85,7 +87,8 @@ pub(crate) struct Mark {
     pub(crate) additions: usize,
 }
 
-/// See the module.
+/// The state of the translation of lost writes: the effects that the file gets later, and what is known of
+/// the running write.
 #[derive(Debug, Default)]
 pub(crate) struct DeferredEffects {
     /// When the file is written, in Unix milliseconds.
@@ -94,6 +97,7 @@ pub(crate) struct DeferredEffects {
     pub(crate) ttls: BTreeSet<DbKey>,
     /// The locks that were acquired or extended.
     pub(crate) locks: BTreeSet<DbKey>,
+    /// The queues whose net change is not written yet.
     pub(crate) queues: BTreeMap<DbKey, ChangedQueue>,
     /// The changed streams, as they were before if they existed.
     pub(crate) streams: BTreeMap<DbKey, Option<Value>>,
@@ -106,11 +110,13 @@ pub(crate) struct DeferredEffects {
     /// The numbers and names of the named jobs that the file has added so far. They may have other numbers at
     /// the target.
     pub(crate) written_jobs: BTreeSet<(u64, Box<[u8]>)>,
+    /// A script is running.
     pub(crate) in_script: bool,
     /// The running transaction returns data, or stores it in another key.
     pub(crate) has_reads: bool,
     /// The condition of the running job's effects.
     pub(crate) job_condition: Option<(Mark, Condition)>,
+    /// All additions of the file, by their numbers.
     pub(crate) additions: Vec<Addition>,
     /// The number of additions before the running log entry.
     pub(crate) settled_additions: usize,
@@ -118,15 +124,15 @@ pub(crate) struct DeferredEffects {
     pub(crate) added_entries: BTreeMap<DbKey, BTreeMap<StreamId, usize>>,
     /// The position in `additions` of each removal from a queue or a stream that has depended on a read.
     pub(crate) removals: BTreeMap<DbKey, Vec<usize>>,
-    /// Those of them that no later write needs yet.
+    /// The `removals` that no later write needs yet.
     pub(crate) unfollowed_removals: BTreeMap<DbKey, Vec<usize>>,
     /// The last token at the fork, or 0 without sessions. The target does not know later ONCE sessions.
     pub(crate) shared_token: u64,
     /// The condition of each acknowledgement in the running transaction or script, if it has one.
     pub(crate) acknowledgements: Option<Vec<Option<Condition>>>,
-    /// Those of the running log entry.
+    /// The fallbacks of the running log entry.
     pub(crate) fallbacks: Vec<Fallback>,
-    /// The one that is running.
+    /// The running ONCE request, if the target may know its session.
     pub(crate) request: Option<LostRequest>,
     /// What the writes of the running log entry have done so far.
     pub(crate) observations: Vec<Observation>,

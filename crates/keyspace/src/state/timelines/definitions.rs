@@ -34,6 +34,7 @@ pub(crate) fn aliases_name(db: usize, index: &[u8]) -> String {
 }
 
 impl Keyspace {
+    /// The current text of all definitions.
     pub(crate) fn definitions(&self) -> Definitions {
         let mut all = Definitions::new();
         let mut add = |name: String, text: &[u8]| {
@@ -68,8 +69,8 @@ impl Keyspace {
         format!(":{}:{hash:x}:{}{WATCH_SUFFIX}", hex::encode(name), self.signature_of(name))
     }
 
-    /// Such a WATCH costs the size of all definitions during apply. So it needs a signature, which only
-    /// administrators can ask for.
+    /// The signature in a key that watches a definition. Such a WATCH costs the size of all definitions
+    /// during apply, so only administrators can ask for one.
     fn signature_of(&self, name: &[u8]) -> String {
         format!("{:x}", self.settings.rules.hash(&[&self.meta.hash_key, name].concat()))
     }
@@ -78,10 +79,11 @@ impl Keyspace {
     pub(in crate::state) fn has_watched_definition_changed(&self, key: &[u8]) -> bool {
         let Some(fields) = key.strip_suffix(WATCH_SUFFIX.as_bytes()) else { return false };
         let mut fields = fields.rsplit(|byte| *byte == b':');
-        let (Some(signature), Some(Ok(name))) = (fields.next(), fields.nth(1).map(hex::decode)) else {
-            return false;
-        };
+        let Some(signature) = fields.next() else { return false };
+        let _hash = fields.next();
+        let Some(Ok(name)) = fields.next().map(hex::decode) else { return false };
 
+        // The signature is checked before the costly text is built.
         self.level().watches_definitions
             && signature == self.signature_of(&name).as_bytes()
             && !key.ends_with(self.watch_suffix_of(&name).as_bytes())

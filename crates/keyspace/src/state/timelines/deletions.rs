@@ -18,13 +18,20 @@ use crate::state::keyspace::Keyspace;
 /// The keys in a set, which then has 256 bytes.
 const WAYS: usize = 15;
 
-/// The largest table, in bytes and as a divisor of `maxmemory`. It counts towards that, and each eviction
-/// adds to it.
-const ORDINARY_LIMIT: (usize, usize) = (1 << 20, 1000);
-/// The same in a cluster that has forked, and in an active-active region.
-const FORK_LIMIT: (usize, usize) = (16 << 20, 25);
-/// The same for the logs that have no lost-writes files.
-const OTHER_LOG_LIMIT: (usize, usize) = (64 << 10, 10_000);
+/// The largest size of the table. It counts towards `maxmemory`, and each eviction adds to it.
+#[derive(Clone, Copy)]
+struct Limit {
+    bytes: usize,
+    /// The table also takes at most `maxmemory` divided by this.
+    divisor: usize,
+}
+
+/// The limit for log 0.
+const ORDINARY_LIMIT: Limit = Limit { bytes: 1 << 20, divisor: 1000 };
+/// The limit for log 0 in a cluster that has forked, and in an active-active region.
+const FORK_LIMIT: Limit = Limit { bytes: 16 << 20, divisor: 25 };
+/// The limit for the logs that have no lost-writes files.
+const OTHER_LOG_LIMIT: Limit = Limit { bytes: 64 << 10, divisor: 10_000 };
 
 /// A snapshot has only this many of the newest deletions, because it encodes them in one step.
 const SAVED_KEYS_MAX: usize = 100_000;
@@ -55,7 +62,7 @@ impl Set {
         &self.ways[..self.len]
     }
 
-    /// Returns false if there is no room.
+    /// Records a deletion, unless the set has a later one of the same key. Returns false if there is no room.
     fn add(&mut self, new: Deletion) -> bool {
         if let Some(known) = self.ways[..self.len].iter_mut().find(|known| known.id == new.id) {
             known.version = known.version.max(new.version);
@@ -67,14 +74,16 @@ impl Set {
         true
     }
 
+    /// Makes room in a full set: it forgets its oldest deletion, or the new one if that is older.
     fn replace_oldest(&mut self, new: Deletion) {
+        debug_assert_eq!(self.len, WAYS, "only a full set forgets a deletion");
         let oldest = self.ways.iter_mut().min_by_key(|known| known.version).expect("a set has ways");
         self.forgotten_version = self.forgotten_version.max(oldest.version.min(new.version));
         *oldest = new.max(*oldest);
     }
 }
 
-/// See the module.
+/// The last deletion of each key, as far as it fits, and the keyspace versions of the forks.
 #[derive(Debug, Default)]
 pub(crate) struct Deletions {
     /// Empty, or a power of two.
@@ -82,6 +91,15 @@ pub(crate) struct Deletions {
     /// The keyspace version before each fork, by the first term of its timeline. A snapshot below cluster
     /// version 9 lacks them.
     pub(crate) forks: BTreeMap<u64, u64>,
+}
+
+/// The keyspace version of the last write of a key. 0 stands for none.
+#[derive(Default)]
+pub(crate) struct LastWrite {
+    /// The last write that the node has a record of.
+    pub(crate) recorded: u64,
+    /// No write is later than this, which is at least `recorded`.
+    pub(crate) bound: u64,
 }
 
 /// What a snapshot has of [`Deletions`].
@@ -100,10 +118,13 @@ impl Deletions {
         (((id >> 32) * self.sets.len() as u64) >> 32) as usize
     }
 
+    /// Records a deletion in a table of at most `bytes_max`, or of one set.
     fn add(&mut self, new: Deletion, bytes_max: usize) {
         if self.sets.is_empty() || size_of_val(&self.sets[1..]) > bytes_max {
             self.rebuild(bytes_max);
         }
+        debug_assert!(self.sets.len().is_power_of_two(), "a doubling splits each set in two");
+
         loop {
             let position = self.position_of(new.id);
             if self.sets[position].add(new) {
@@ -116,6 +137,7 @@ impl Deletions {
         }
     }
 
+    /// An upper bound on all deletions that the table lacks.
     fn forgotten_version(&self) -> u64 {
         self.sets.iter().map(|set| set.forgotten_version).max().unwrap_or(0)
     }
@@ -125,7 +147,9 @@ impl Deletions {
     fn rebuild(&mut self, bytes_max: usize) {
         let only = Set { forgotten_version: self.forgotten_version(), ..Set::default() };
         let old = std::mem::replace(&mut self.sets, vec![only]);
-        old.iter().flat_map(Set::deletions).for_each(|deletion| self.add(*deletion, bytes_max));
+        for deletion in old.iter().flat_map(Set::deletions) {
+            self.add(*deletion, bytes_max);
+        }
     }
 
     #[cold]
@@ -155,7 +179,7 @@ impl Keyspace {
         !self.deletions.forks.is_empty() || self.observers.regions.is_some()
     }
 
-    fn deletions_bytes_max(&self, (bytes, divisor): (usize, usize)) -> usize {
+    fn deletions_bytes_max(&self, Limit { bytes, divisor }: Limit) -> usize {
         if self.settings.maxmemory == 0 { bytes } else { bytes.min(self.settings.maxmemory / divisor) }
     }
 
@@ -173,6 +197,7 @@ impl Keyspace {
         self.deletions.add(Deletion { version, id: key_id(db, hash) }, self.deletions_bytes_max(limit));
     }
 
+    /// The newest deletions for a snapshot, with a bound on all others.
     pub(in crate::state) fn saved_deletions(&self) -> SavedDeletions {
         let sets = &self.deletions.sets;
         let mut forgotten_version = self.deletions.forgotten_version();
@@ -180,7 +205,8 @@ impl Keyspace {
         let mut newest = Vec::from_iter(later.copied());
 
         if newest.len() > SAVED_KEYS_MAX {
-            forgotten_version = newest.select_nth_unstable_by(SAVED_KEYS_MAX, |a, b| b.cmp(a)).1.version;
+            let (_, newest_omitted, _) = newest.select_nth_unstable_by(SAVED_KEYS_MAX, |a, b| b.cmp(a));
+            forgotten_version = newest_omitted.version;
             newest.truncate(SAVED_KEYS_MAX);
         }
         newest.sort_unstable();
@@ -193,7 +219,7 @@ impl Keyspace {
         }
     }
 
-    /// Without this, the loading of a snapshot counts as a flush of all databases.
+    /// Takes the deletions of a snapshot. Without them, its loading counts as a flush of all databases.
     pub(crate) fn restore_deletions(&mut self, saved: SavedDeletions) {
         for (database, version) in self.databases.iter_mut().zip(saved.flushed_versions) {
             database.flushed_version = version;
@@ -202,7 +228,9 @@ impl Keyspace {
         self.deletions = Deletions { sets, forks: saved.forks };
 
         let bytes_max = self.deletions_bytes_max(FORK_LIMIT);
-        saved.newest.into_iter().for_each(|deletion| self.deletions.add(deletion, bytes_max));
+        for deletion in saved.newest {
+            self.deletions.add(deletion, bytes_max);
+        }
     }
 
     /// Called before a restore merges another log into this one. The versions of two logs cannot be compared,
@@ -218,23 +246,25 @@ impl Keyspace {
         self.deletions.forks.insert(self.term() + 1, 0);
     }
 
-    /// The version of a key's last recorded write, and an upper bound on its last one. It may have been
-    /// flushed later, or have migrated.
-    pub(crate) fn last_write_of(&self, db: usize, key: &[u8]) -> [u64; 2] {
+    /// When a key was last written or deleted. It may have been flushed later, or have migrated.
+    pub(crate) fn last_write_of(&self, db: usize, key: &[u8]) -> LastWrite {
         let database = &self.databases[db];
         let hash = self.hash(key);
 
-        let versions = match database.table.get(hash, key) {
-            Some(record) => [record.version(); 2],
-            None if is_injected(Bug::ReplayMissesDeletions) => [0; 2],
+        let last = match database.table.get(hash, key) {
+            Some(record) => LastWrite { recorded: record.version(), bound: record.version() },
+            None if is_injected(Bug::ReplayMissesDeletions) => LastWrite::default(),
             None => {
                 let (recorded, deleted) = self.deletions.find(key_id(db, hash));
                 // A flush records no keys, but the buckets have their creation.
                 let bound = deleted.max(database.flushed_version).min(database.watch_versions.last(hash));
-                [recorded, bound.max(recorded)]
+                LastWrite { recorded, bound: bound.max(recorded) }
             }
         };
-        versions.map(|version| version.max(database.swapped_version))
+
+        // SWAPDB has replaced every key of the database.
+        let swapped = database.swapped_version;
+        LastWrite { recorded: last.recorded.max(swapped), bound: last.bound.max(swapped) }
     }
 }
 

@@ -24,7 +24,7 @@ pub(crate) enum Base {
     },
 }
 
-/// What a write does to a key.
+/// What a write does to a key. If it does several things, the greatest counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Usage {
     #[default]
@@ -80,10 +80,15 @@ pub(crate) enum Fork {
 /// Why no check can show that a write is safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Hazard {
+    /// It has read keys that it does not name, as SCAN does.
     UnnamedReads,
+    /// It is a part of a transaction over several logs.
     SeveralLogs,
+    /// It is too large for one transaction, so WATCH does not cover its further commands.
     Oversized,
+    /// It is a ONCE request that the file has without its check for a retry.
     UnknownRetry,
+    /// The lost timeline may have skipped it, and the file may have it twice.
     OutOfSequence,
 }
 
@@ -106,7 +111,7 @@ pub struct Source {
     pub position: (u64, u64),
 }
 
-/// See the module.
+/// What one write of a lost-writes file has read and written, and what it depends on.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Footprint {
     pub(crate) role: Role,
@@ -139,16 +144,26 @@ pub struct Footprint {
     pub commands: String,
 }
 
+impl Footprint {
+    /// The keys that it adds to or changes.
+    pub(crate) fn written_keys(&self) -> impl Iterator<Item = &DbKey> {
+        self.keys.iter().filter(|(_, key)| key.usage != Usage::Reads).map(|(at, _)| at)
+    }
+}
+
 /// One observation of a running lost write.
 #[derive(Debug)]
 pub(crate) enum Observation {
+    /// The start of a command, for the operator.
     Command(String),
     /// A key, with the start of its value.
     Key(DbKey, Usage, String),
     /// The write is more than plain additions, so it depends on all its keys.
     Decision,
     UnnamedReads,
+    /// All definitions, before a command that may change some.
     Definitions(Definitions),
+    /// The number of a job or a stream entry that the write has added.
     Addition(usize),
     /// The write has used QJOB on this queue, or has removed entries of this stream.
     Removal(DbKey),
@@ -159,5 +174,6 @@ pub(crate) enum Observation {
         event: usize,
         addition: usize,
     },
+    /// The session, the sequence number and the hash of its ONCE request.
     Request([u64; 3]),
 }

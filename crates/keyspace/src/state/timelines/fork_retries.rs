@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 /// A session remembers this many sequence numbers, up to its highest one.
 pub(crate) const WINDOW: u64 = 256;
@@ -35,9 +35,13 @@ impl ExecutedNumbers {
         let offset = n.checked_sub(self.first).filter(|offset| *offset < 2 * WINDOW)?;
         Some((offset as usize / 64, 1 << (offset % 64)))
     }
+
+    fn has(&self, n: u64) -> bool {
+        self.position(n).is_some_and(|(word, mask)| self.bits[word] & mask != 0)
+    }
 }
 
-/// See the module.
+/// The sequence numbers that each ONCE session has executed around each fork.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ForkRetries {
     /// The last token before the latest fork, or 0. The lost timeline may have the sessions up to it too.
@@ -50,30 +54,40 @@ pub(crate) struct ForkRetries {
 impl ForkRetries {
     /// Notes that this timeline has executed a request.
     pub(crate) fn note(&mut self, session: u64, n: u64) {
-        if session > self.fork || is_injected(Bug::ForkForgetsRetries) {
+        // The lost timeline does not have a later session.
+        if session > self.fork {
             return;
         }
+        inject!(ForkForgetsRetries => return);
         self.set((session, self.fork), n);
     }
 
     /// Notes the numbers that a session remembers at the fork, highest first. They leave half of the records
     /// to the requests after it.
     pub(crate) fn note_before_fork(&mut self, session: u64, numbers: impl Iterator<Item = u64>) {
-        if self.records.len() < RECORDS_MAX / 2 && !is_injected(Bug::ForkForgetsRetries) {
-            numbers.for_each(|n| self.set((session, self.fork.saturating_sub(1)), n));
+        if self.records.len() >= RECORDS_MAX / 2 {
+            return;
+        }
+        inject!(ForkForgetsRetries => return);
+        for n in numbers {
+            self.set((session, self.fork.saturating_sub(1)), n);
         }
     }
 
     /// Whether a retry of this request would have been noted. A reverted majority loses requests without
     /// beginning a fork.
     pub(crate) fn covers(&self, session: u64, n: u64) -> bool {
-        session <= self.fork
-            && self
-                .records
-                .get(&(session, self.fork))
-                .is_none_or(|record| n < record.first || record.position(n).is_some())
+        if session > self.fork {
+            return false;
+        }
+        match self.records.get(&(session, self.fork)) {
+            // The session has executed nothing since the fork, unless `RECORDS_MAX` has dropped its record.
+            None => true,
+            Some(record) => n < record.first || record.position(n).is_some(),
+        }
     }
 
+    /// Adds a number to a record. The first number places the record, which ignores those beyond its range.
     fn set(&mut self, id: RecordId, n: u64) {
         let old = self.records.get(&id).copied();
         let mut new =
@@ -81,6 +95,7 @@ impl ForkRetries {
         let Some((word, mask)) = new.position(n) else { return };
         new.bits[word] |= mask;
         self.records.insert(id, new);
+
         let dropped = if self.records.len() > RECORDS_MAX { self.records.pop_first() } else { None };
         if let Some(log) = &mut self.undo_log {
             log.push((id, old));
@@ -88,10 +103,9 @@ impl ForkRetries {
         }
     }
 
+    /// Whether a record of any fork has this request.
     pub(crate) fn contains(&self, session: u64, n: u64) -> bool {
-        let mut records = self.records.range((session, 0)..=(session, u64::MAX));
-        records
-            .any(|(_, record)| record.position(n).is_some_and(|(word, mask)| record.bits[word] & mask != 0))
+        self.records.range((session, 0)..=(session, u64::MAX)).any(|(_, record)| record.has(n))
     }
 
     /// The approximate memory of the records.
@@ -105,9 +119,12 @@ impl ForkRetries {
 
     /// Ends the undo log, and rolls the changes back if `undone`.
     pub(crate) fn end_undo(&mut self, undone: bool) {
-        for (id, old) in self.undo_log.take().into_iter().flatten().rev().filter(|_| undone) {
-            self.records.remove(&id);
-            self.records.extend(old.map(|old| (id, old)));
+        let Some(log) = self.undo_log.take().filter(|_| undone) else { return };
+        for (id, old) in log.into_iter().rev() {
+            match old {
+                Some(old) => self.records.insert(id, old),
+                None => self.records.remove(&id),
+            };
         }
     }
 }

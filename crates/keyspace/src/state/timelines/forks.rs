@@ -3,7 +3,7 @@
 //! Two forks of one history may know nothing of each other, so no counter can order them. The term of a fork
 //! therefore encodes its time, and the tokens follow from the term. Both stay below 2^53 until the year 2088.
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use crate::state::keyspace::Keyspace;
 
@@ -60,38 +60,59 @@ impl Keyspace {
 
     /// Advances the fencing tokens if `term`, whose first batch is being applied, belongs to a new timeline.
     pub(crate) fn skip_tokens_after_fork(&mut self, term: u64) {
-        let level = self.level();
-        let is_fork = term / FORK_TERMS > self.meta.timed_term / FORK_TERMS;
-        // Only log 0 has lost-writes files.
-        if is_fork && self.shard() == 0 {
-            self.deletions.forks.insert(term, self.meta.version);
-        }
-        if is_fork && !level.forks_by_timeline {
-            self.meta.sessions.begin_fork(self.meta.last_token, false);
-        }
-        let block = if level.forks_by_timeline { FORK_TERMS } else { TAKEOVER_TERMS };
-        if term / block <= self.meta.timed_term / block
-            || !level.supports_regions
-            || is_injected(Bug::TakeoverReusesTokens)
-        {
+        if term / FORK_TERMS <= self.meta.timed_term / FORK_TERMS {
             return;
         }
-        if level.forks_by_timeline {
-            self.meta.sessions.begin_fork(self.meta.last_token, true);
-            self.end_membership_at_fork();
+        // Only log 0 has lost-writes files.
+        if self.shard() == 0 {
+            self.deletions.forks.insert(term, self.meta.version);
         }
-        let (time_ms, first) = (self.meta.time_ms, first_token_of(term));
+
+        let last_token = self.meta.last_token;
+        if self.level().forks_by_timeline {
+            self.begin_timeline(term);
+        } else {
+            self.begin_timeline_below_version_8(term);
+        }
+        debug_assert!(self.meta.last_token >= last_token, "a fork never lowers the fencing tokens (R195)");
+    }
+
+    /// Applies a fork, with tokens that also exceed those of earlier forks that it does not know.
+    fn begin_timeline(&mut self, term: u64) {
+        inject!(TakeoverReusesTokens => return);
+        self.meta.sessions.begin_fork(self.meta.last_token, true);
+        self.end_membership_at_fork();
+
+        let time_ms = self.meta.time_ms;
+        let first = first_token_of(term);
         let last = self.meta.last_token.max(time_ms * 1000);
-        let follows_term = level.forks_by_timeline && !is_injected(Bug::ForkRepeatsTokens);
-        let are_clocks_right = first >= time_ms * 1000 + TAKEOVER_TOKENS
-            && last < first_token_of(fork_term_at(time_ms + SKEW_MS_MAX));
-        self.meta.last_token = match (follows_term, are_clocks_right) {
+        inject!(ForkRepeatsTokens => {
+            self.meta.last_token = last + TAKEOVER_TOKENS;
+            return;
+        });
+
+        let is_term_ahead = first >= time_ms * 1000 + TAKEOVER_TOKENS;
+        let are_tokens_plausible = last < first_token_of(fork_term_at(time_ms + SKEW_MS_MAX));
+        let skipped = if is_term_ahead && are_tokens_plausible {
             // `last` exceeds `first` if this shard has already got tokens of the new timeline from another
             // one.
-            (true, true) => first.max(last + FORK_TERMS / 8),
-            (true, false) => first.max(last + TAKEOVER_TOKENS),
-            (false, _) => last + TAKEOVER_TOKENS,
+            FORK_TERMS / 8
+        } else {
+            // A clock is wrong, so the term does not show that the tokens exceed those of the old timeline.
+            TAKEOVER_TOKENS
         };
+        self.meta.last_token = first.max(last + skipped);
+    }
+
+    /// Applies a fork by the rule of cluster version 7, which orders it only after its own ancestors.
+    fn begin_timeline_below_version_8(&mut self, term: u64) {
+        self.meta.sessions.begin_fork(self.meta.last_token, false);
+
+        let is_takeover = term / TAKEOVER_TERMS > self.meta.timed_term / TAKEOVER_TERMS;
+        if is_takeover && self.level().supports_regions {
+            inject!(TakeoverReusesTokens => return);
+            self.meta.last_token = self.meta.last_token.max(self.meta.time_ms * 1000) + TAKEOVER_TOKENS;
+        }
     }
 }
 

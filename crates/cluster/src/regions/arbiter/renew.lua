@@ -1,0 +1,24 @@
+-- Renews the lease of the primary region. Returns 0, or the term of the other region's claim.
+--
+-- KEYS     the record and the lease
+-- ARGV[1]  the timeline
+-- ARGV[2]  the region
+-- ARGV[3]  the lag of the standby
+-- ARGV[4]  the term of a claim whose takeover has failed
+-- ARGV[5]  the TTL of the lease
+-- ARGV[6]  an index that both regions have stored, or 0
+local timeline, region = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by'))
+if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] and timeline ~= ARGV[4] then
+  return tonumber(timeline)
+end
+
+redis.call('HSET', KEYS[1], 'timeline', ARGV[1], 'claimed-by', '', 'lag', ARGV[3])
+
+-- The index 0 replaces only an index of an earlier timeline.
+local stored_on = redis.call('HMGET', KEYS[1], 'stored-on')[1]
+if ARGV[6] ~= '0' or (stored_on and tonumber(stored_on) < tonumber(ARGV[1])) then
+  redis.call('HSET', KEYS[1], 'stored-on', ARGV[1], 'stored', ARGV[6])
+end
+
+redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[5])
+return 0
