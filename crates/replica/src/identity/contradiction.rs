@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, IdentityFile, RunId};
@@ -33,13 +33,18 @@ pub(crate) struct RunHistory {
 }
 
 impl RunHistory {
+    /// Adds the current run.
     pub(super) fn push(&mut self, (start, nonce): RunId) {
-        if start != self.start + 1 || is_injected(Bug::RestartForgetsRefusal) {
+        // A nonce's place in the list gives its start count, so the list must have no gap.
+        if start != self.start + 1 {
             self.nonces.clear();
         }
+        inject!(RestartForgetsRefusal => self.nonces.clear());
+
         self.start = start;
         self.nonces.insert(0, nonce as u32);
         self.nonces.truncate(RUNS_MAX);
+        debug_assert!(!self.lacks((start, nonce)), "a node never takes its own run for that of a copy");
     }
 
     /// How many of the latest runs it has, without a gap. Earlier releases keep no history, so none of these
@@ -51,7 +56,9 @@ impl RunHistory {
     /// Whether the run has certainly happened on another copy of the directory.
     pub(crate) fn lacks(&self, (start, nonce): RunId) -> bool {
         match self.start.checked_sub(start) {
+            // The directory has not reached that start count.
             None => true,
+            // A run that is older than the list proves nothing.
             Some(age) => self.nonces.get(age as usize).is_some_and(|own| *own != nonce as u32),
         }
     }
@@ -176,6 +183,7 @@ impl Identity {
         self.stored().is_distrusted
     }
 
+    /// Stores whether the log may lack acknowledged entries. Blocks, unless nothing changes.
     pub(crate) fn store_distrust(&self, is_distrusted: bool) {
         self.update(|file| file.is_distrusted = is_distrusted);
     }
@@ -188,13 +196,18 @@ impl Identity {
     /// with.
     pub(crate) fn store_contradiction(&self, contradiction: Contradiction) -> io::Error {
         let error = Contradicted::error(self.node_id(), contradiction.cause, true);
+        // A contradiction that is stored already stays.
         self.update(|file| _ = file.contradiction.get_or_insert(contradiction));
         error
     }
 
     /// Stores that the writes which only this node has are listed.
     pub(crate) fn mark_writes_listed(&self) {
-        self.update(|file| file.contradiction.iter_mut().for_each(|it| it.common = None));
+        self.update(|file| {
+            if let Some(contradiction) = &mut file.contradiction {
+                contradiction.common = None;
+            }
+        });
     }
 
     /// The members that have reported that they cannot continue.
@@ -204,7 +217,7 @@ impl Identity {
         stopped
     }
 
-    /// The IDs of [those members](Self::stopped_members).
+    /// The IDs of the members that have reported that they cannot continue.
     pub fn stopped_member_ids(&self) -> Vec<NodeId> {
         self.stopped_members().into_keys().collect()
     }
@@ -213,8 +226,12 @@ impl Identity {
     pub(crate) fn store_stopped_member(&self, id: NodeId, cause: Option<Cause>) {
         let mut stopped = self.stopped_members();
         match cause {
-            Some(cause) if stopped.insert(id, cause).is_none() => tracing::error!("{}", cause.explain(id)),
-            Some(_) => {}
+            Some(cause) => {
+                let is_new = stopped.insert(id, cause).is_none();
+                if is_new {
+                    tracing::error!("{}", cause.explain(id));
+                }
+            }
             None => _ = stopped.remove(&id),
         }
         self.update(|file| file.stopped_members = stopped);
@@ -222,9 +239,12 @@ impl Identity {
 
     /// Notes that a member has another history, and that this node continues.
     pub(crate) fn note_open_conflict(&self, id: NodeId) {
-        if self.incarnation_of(id).is_some()
-            && self.known().open_conflicts.insert(id, Instant::now()).is_none()
-        {
+        if self.incarnation_of(id).is_none() {
+            return;
+        }
+
+        let is_new = self.known().open_conflicts.insert(id, Instant::now()).is_none();
+        if is_new {
             tracing::error!("{}", open_conflict_warning(self.node_id(), id));
         }
     }

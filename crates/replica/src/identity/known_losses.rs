@@ -33,6 +33,7 @@ impl Identity {
         if losses.text.lines().any(|known| known == loss) {
             return;
         }
+
         tracing::error!("{loss}");
         if losses.text.len() + loss.len() >= FILE_BYTES_MAX {
             return;

@@ -4,19 +4,29 @@
 //! The *incarnation* is a random ID that a data directory gets when it is created. A *run* is one process
 //! lifetime on a directory, identified by a start counter and a random nonce.
 //!
+//! This file has the identity file and the state that the modules share.
+//!
+//! - `acknowledgements`: rejects a run that lacks entries which an earlier run has acknowledged.
 //! - `contradiction`: what a node stores when its history contradicts that of other members.
 //! - `known_losses`: lost writes that no member has.
+//! - `members`: the members and their runs, and the check of their credentials.
 //! - `position`: the identity of a position in a log.
 //! - `credentials`: what a node presents in a handshake.
+//! - `refusals`: what a node does when a member rejects it.
 //! - `scrub`: rewrites a damaged identity file while the node runs.
+//! - `secrets`: the checksums of the cluster secret.
 //! - `start_records`: the replicated record of each member's latest run.
 //! - `timeline`: which fork of the history the node follows.
 
+mod acknowledgements;
 pub(crate) mod contradiction;
 pub(crate) mod credentials;
 mod known_losses;
+mod members;
 pub(crate) mod position;
+mod refusals;
 mod scrub;
+mod secrets;
 pub(crate) mod start_records;
 pub(crate) mod timeline;
 
@@ -25,11 +35,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use quorate_bus::secret::{self, Secret};
+use quorate_bus::secret::Secret;
 use quorate_env::{Env, Instant, Op};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::level;
 use quorate_log::{ShardId, correct_one_byte};
 use serde::{Deserialize, Serialize};
@@ -38,9 +47,12 @@ use tokio::sync::{Notify, watch};
 use crate::codec::unsupported_version::other_version;
 use crate::integrity::Integrity;
 use crate::types::{Member, NodeId};
+use acknowledgements::LogPositions;
 use contradiction::{Cause, Contradiction, RunHistory};
-use credentials::{Credentials, HelloExtension, Refusal, ShardPrefix};
+use credentials::HelloExtension;
 use timeline::Timeline;
+
+pub(crate) use refusals::copy_message;
 
 /// The name of the identity file in the data directory.
 const FILE: &str = "identity";
@@ -87,11 +99,13 @@ pub(crate) struct IdentityFile {
     has_foreign_backups: bool,
     #[serde(default)]
     runs: RunHistory,
-    /// This and the following fields are described in [`contradiction`].
+    /// Whether the log may lack acknowledged entries, so that the node is a recovering voter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_distrusted: bool,
+    /// Why this node cannot continue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) contradiction: Option<Contradiction>,
+    /// The other members that cannot continue.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     stopped_members: BTreeMap<NodeId, Cause>,
 }
@@ -111,14 +125,17 @@ struct Location {
 pub struct Identity {
     env: Env,
     path: PathBuf,
+    /// The random value that identifies this run.
     nonce: u64,
+    /// Whether the directory had no identity file before this run.
     new: bool,
     shard: ShardId,
     /// The highest cluster version that this binary supports.
     max_level: Arc<AtomicU16>,
     stored: Arc<Mutex<IdentityFile>>,
+    /// The cluster ID that handshakes compare. Connections read it without the lock of `stored`.
     bus_cluster: Arc<AtomicU64>,
-    /// See [`Self::proposal_floor`].
+    /// The lowest term in which this node may propose writes.
     proposal_floor: Arc<AtomicU64>,
     known: Arc<Mutex<KnownMembers>>,
     /// Log positions in this shard.
@@ -130,7 +147,7 @@ pub struct Identity {
     /// The notifier of every shard. All shards share one log, so the first report affects them all.
     all_distrusted: Arc<Mutex<Vec<Arc<Notify>>>>,
     /// When this run was first and last told that it is no longer a member.
-    expelled: Arc<Mutex<Option<(Instant, Instant)>>>,
+    expelled: Arc<Mutex<Option<refusals::Expulsion>>>,
     /// Set when another member reports that this directory is a copy of a running node.
     copied: Arc<watch::Sender<Option<String>>>,
     recovering: Arc<Mutex<Recovering>>,
@@ -162,6 +179,7 @@ struct KnownMembers {
     former: BTreeSet<NodeId>,
     /// The nodes in the memberships that this run has applied.
     listed: BTreeSet<NodeId>,
+    /// The latest run of each member in the replicated record.
     starts: BTreeMap<NodeId, RunId>,
     /// Runs read from disk at startup, kept until the state machine catches up. They are only used to reject
     /// older runs.
@@ -178,64 +196,6 @@ struct KnownMembers {
     newest: BTreeMap<NodeId, u16>,
 }
 
-/// What this node knows about the logs of one shard.
-#[derive(Default)]
-struct LogPositions {
-    /// The term in which this node leads or last led, and each member's last acknowledged index in that term,
-    /// with its run.
-    acknowledged: (u64, BTreeMap<NodeId, (u64, RunId)>),
-    /// The first result of `position`.
-    opened: (u64, u64),
-    /// When a member was last rejected for missing log entries, and the message.
-    lacking: Option<(Instant, String)>,
-    /// When a run was last found to have lost acknowledged entries.
-    short_run: Option<(Instant, RunId)>,
-    /// Returns this node's last log index and the term of its vote.
-    position: Option<Box<dyn Fn() -> (u64, u64) + Send>>,
-}
-
-impl KnownMembers {
-    /// The latest run of a member that this node has admitted or read from the record.
-    fn newest(&self, id: NodeId) -> Option<RunId> {
-        self.starts.get(&id).copied().max(self.seen.get(&id).copied())
-    }
-
-    fn check_run(&self, id: NodeId, run: RunId) -> Result<(), String> {
-        if self.former.contains(&id) && !self.members.contains_key(&id) {
-            return Err(not_a_member_message(id));
-        }
-        if self.newest(id).is_some_and(|newest| is_older(run, newest)) && !is_injected(Bug::ReusedIdentity) {
-            return Err(format!(
-                "node {id} was restarted elsewhere: messages from its earlier run are rejected"
-            ));
-        }
-        Ok(())
-    }
-}
-
-/// The rejection sent to a removed node. Do not reword it: [`Identity::note_denied`] compares the text, also
-/// on released versions.
-fn not_a_member_message(id: NodeId) -> String {
-    format!(
-        "node {id} is not a member of the cluster: to join it anew, empty its folder and start it with --join"
-    )
-}
-
-/// The prefix of the rejection sent to a copy of a running node. Do not reword it: the receiver matches it,
-/// also on released versions.
-const COPY_PREFIX: &str = "this folder is a copy of that of node ";
-
-/// The full rejection sent to such a copy.
-pub(crate) fn copy_message(id: NodeId, member: &Member) -> String {
-    format!("{COPY_PREFIX}{id}, which runs, and is reached at {}", member.addr)
-}
-
-/// Whether `run` is superseded by `newest`: it is an earlier start, or another copy with the same start
-/// count.
-fn is_older(run: RunId, newest: RunId) -> bool {
-    run.0 < newest.0 || run.0 == newest.0 && run.1 != newest.1
-}
-
 impl Identity {
     /// Reads or creates the identity of a data directory, and increments its start count. Blocks; call it
     /// only at startup.
@@ -248,18 +208,19 @@ impl Identity {
             ..IdentityFile::default()
         });
         stored.start += 1;
-        if is_injected(Bug::RestartForgetsRefusal) {
-            stored.is_distrusted = false;
-            stored.contradiction.take_if(|it| it.cause == Cause::OlderCopy);
-        }
+        inject!(RestartForgetsRefusal => stored.forget_refusal());
+
         let identity = Self::of_file(env, dir, stored, new);
         let run = identity.run();
         identity.stored().runs.push(run);
+
+        // Saving replaces a corrected byte, so look for the damage first.
         let is_damaged = !new && !has_valid_checksum(&env.disk.read(&identity.path, 0, FILE_BYTES_MAX)?);
         identity.save()?;
         if is_damaged {
             identity.integrity.repaired(identity.path.display(), "its checksum has corrected one byte");
         }
+
         identity.repair_secret()?;
         identity.load_losses();
         Ok(Arc::new(identity))
@@ -317,21 +278,6 @@ impl Identity {
         })
     }
 
-    /// Corrects one wrong byte in the stored cluster secret.
-    fn repair_secret(&self) -> io::Result<()> {
-        let is_valid = |file: &[u8]| Secret::parse(file).is_ok_and(|secret| self.matches_secret(&secret));
-        let path = Secret::path(self.dir());
-        let file =
-            secret::read(&self.env, &path)?.filter(|file| self.stored().secret.is_some() && !is_valid(file));
-        if let Some(Ok(secret)) =
-            file.and_then(|file| correct_one_byte(&file, is_valid)).map(|file| Secret::parse(&file))
-        {
-            secret.store(&self.env, self.dir())?;
-            self.integrity.repaired(path.display(), "its checksum has corrected one byte");
-        }
-        Ok(())
-    }
-
     /// What was found and repaired in the data directory.
     pub fn integrity(&self) -> &Arc<Integrity> {
         &self.integrity
@@ -341,7 +287,8 @@ impl Identity {
     /// log has lost a damaged tail.
     pub fn set_recovery(&self, has_doubts: bool, has_cut_tail: bool) {
         let recovering = &mut *self.recovering();
-        (recovering.has_doubts, recovering.has_cut_tail) = (has_doubts, has_cut_tail);
+        recovering.has_doubts = has_doubts;
+        recovering.has_cut_tail = has_cut_tail;
     }
 
     /// Records whether a member's run has declared itself recovering in a handshake. Call it before
@@ -371,17 +318,20 @@ impl Identity {
         (cluster, timeline): (u64, Timeline),
         secret: &Secret,
     ) -> io::Result<()> {
+        // The identity file comes last, because a node may start as soon as it exists.
         secret.store(env, dir)?;
-        let secret = Some(secret.checksum());
+
         let member = IdentityFile {
             format: FORMAT,
             node_id,
             cluster,
             incarnation,
             initialized: true,
+            secret: Some(secret.checksum()),
+            timeline,
             ..IdentityFile::default()
         };
-        IdentityFile { secret, timeline, ..member }.save(env, &Self::path(dir))
+        member.save(env, &Self::path(dir))
     }
 
     /// The data directory.
@@ -427,14 +377,15 @@ impl Identity {
     #[must_use]
     pub fn looks_copied(&self, file: &str, bus: &str) -> bool {
         let stored = self.stored();
-        let Some(before) = &stored.place else { return false };
-        before.bus != bus && before.file != file && !before.file.is_empty() && !file.is_empty()
+        let has_other_address = stored.place.as_ref().is_some_and(|before| before.bus != bus);
+        has_other_address && stored.ran_on_other_files(file)
     }
 
     /// Durably records the current location. Blocks; call it before the node serves.
     pub fn record_location(&self, file: &str, bus: &str) -> io::Result<()> {
         let now = Some(Location { file: file.to_owned(), bus: bus.to_owned() });
-        if std::mem::replace(&mut self.stored.lock().expect("not poisoned").place, now.clone()) == now {
+        let before = std::mem::replace(&mut self.stored().place, now.clone());
+        if before == now {
             return Ok(());
         }
         self.save()
@@ -477,12 +428,6 @@ impl Identity {
         (self.start(), self.nonce)
     }
 
-    pub(crate) fn credentials(&self) -> Credentials {
-        let s = self.stored().clone();
-        let (last, term) = self.logs().position.as_ref().map_or((0, 0), |position| position());
-        Credentials { incarnation: s.incarnation, start: s.start, nonce: self.nonce, last, term }
-    }
-
     /// The highest cluster version that this binary supports.
     pub fn max_level(&self) -> u16 {
         self.max_level.load(Ordering::Relaxed)
@@ -496,10 +441,14 @@ impl Identity {
     /// This node's handshake extension.
     pub(crate) fn hello_extension(&self) -> HelloExtension {
         let Recovering { has_doubts, has_cut_tail, distrusted_at, .. } = *self.recovering();
+
         // A short log without such a cause is an older copy, whose vote may be outdated too.
-        let is_recovering = has_doubts || has_cut_tail && (distrusted_at.is_some() || self.is_distrusted());
-        let flags =
-            HelloExtension::flags_of(self.shard) | if is_recovering { HelloExtension::RECOVERING } else { 0 };
+        let is_recovering = has_doubts || (has_cut_tail && (distrusted_at.is_some() || self.is_distrusted()));
+
+        let mut flags = HelloExtension::flags_of(self.shard);
+        if is_recovering {
+            flags |= HelloExtension::RECOVERING;
+        }
         HelloExtension { newest: self.max_level(), flags }
     }
 
@@ -524,14 +473,16 @@ impl Identity {
     pub fn set_witness(&self, witness: bool) -> io::Result<()> {
         let mut stored = self.stored();
         if stored.node_id != 0 && stored.witness != witness {
-            let (kind, with) =
-                if stored.witness { ("a witness", "with") } else { ("a node with data", "without") };
-            let (dir, id) = (self.dir().display(), stored.node_id);
+            let kind = if stored.witness { "a witness" } else { "a node with data" };
+            let with = if stored.witness { "with" } else { "without" };
+            let dir = self.dir().display();
+            let id = stored.node_id;
             return Err(io::Error::other(format!(
                 "{dir} is the data directory of {kind}: start it {with} --role witness. To change its role, \
                  run QUORATE NODE REMOVE {id}, empty the directory, and start the node with --join"
             )));
         }
+
         stored.witness = witness;
         Ok(())
     }
@@ -548,52 +499,8 @@ impl Identity {
 
     /// Durably records that Raft was started on this data directory. Blocks.
     pub fn mark_initialized(&self) -> io::Result<()> {
-        if std::mem::replace(&mut self.stored.lock().expect("not poisoned").initialized, true) {
-            return Ok(());
-        }
-        self.save()
-    }
-
-    /// Whether a secret read from the data directory matches a recorded checksum.
-    pub fn matches_secret(&self, secret: &Secret) -> bool {
-        let (stored, checksum) = (self.stored(), Some(secret.checksum()));
-        stored.secret.is_none() || stored.secret == checksum || stored.next_secret == checksum
-    }
-
-    /// Whether this is the node's current secret, or the previous or next one of a rotation.
-    pub fn knows_secret(&self, secret: &Secret) -> bool {
-        let stored = self.stored();
-        [stored.previous_secret, stored.secret, stored.next_secret].contains(&Some(secret.checksum()))
-    }
-
-    /// Durably records the secrets of a running node. Blocks, but without holding the lock that the Raft side
-    /// takes.
-    pub(crate) fn record_secrets(&self, current: &Secret, next: Option<&Secret>) -> io::Result<()> {
-        let old = self.stored().clone();
-        let (secret, next_secret) = (Some(current.checksum()), next.map(Secret::checksum));
-        let previous_secret = if secret == old.secret { old.previous_secret } else { old.secret };
-        let new = IdentityFile { secret, next_secret, previous_secret, ..old.clone() };
-        if new != old {
-            new.save(&self.env, &self.path)?;
-            let stored = &mut *self.stored();
-            (stored.secret, stored.next_secret, stored.previous_secret) =
-                (secret, next_secret, previous_secret);
-        }
-        Ok(())
-    }
-
-    /// Durably stores the cluster secret in the data directory. Blocks; call it before the node serves.
-    pub fn store_secret(&self, secret: &Secret) -> io::Result<()> {
-        let dir = self.path.parent().expect("the file is in the data directory");
-        if Secret::stored_in(&self.env, dir).ok().flatten().as_ref() != Some(secret) {
-            secret.store(&self.env, dir)?;
-        }
-        let checksum = Some(secret.checksum());
-        if self.stored().next_secret == checksum {
-            // The rotation was completed while the node was down.
-            return self.record_secrets(secret, None);
-        }
-        if std::mem::replace(&mut self.stored.lock().expect("not poisoned").secret, checksum) == checksum {
+        let was_initialized = std::mem::replace(&mut self.stored().initialized, true);
+        if was_initialized {
             return Ok(());
         }
         self.save()
@@ -602,328 +509,19 @@ impl Identity {
     /// Durably becomes member `node_id` of `cluster`. Blocks; call it before the node serves.
     pub fn adopt(&self, node_id: NodeId, cluster: u64, founder: bool) -> io::Result<()> {
         {
-            let mut s = self.stored.lock().expect("not poisoned");
-            s.founder = founder;
-            s.node_id = node_id;
-            s.cluster = cluster;
-            s.place = None;
-            self.bus_cluster.store(s.bus_cluster(), Ordering::SeqCst);
+            let mut stored = self.stored();
+            stored.founder = founder;
+            stored.node_id = node_id;
+            stored.cluster = cluster;
+            stored.place = None;
+            self.bus_cluster.store(stored.bus_cluster(), Ordering::SeqCst);
         }
         self.save()
-    }
-
-    /// Updates the members from the latest membership.
-    pub fn set_members(&self, members: BTreeMap<NodeId, Member>) {
-        let mut known = self.known();
-        let before = std::mem::replace(&mut known.members, members);
-        let gone: Vec<NodeId> = before.into_keys().filter(|id| !known.members.contains_key(id)).collect();
-        known.former.extend(gone);
-    }
-
-    /// Sets the function that returns this node's last log index and the term of its vote.
-    pub(crate) fn set_position(&self, position: impl Fn() -> (u64, u64) + Send + 'static) {
-        let mut logs = self.logs();
-        logs.opened = position();
-        logs.position = Some(Box::new(position));
-    }
-
-    /// The prefix of this shard's control messages. Shard 0 has none.
-    pub(crate) fn shard_prefix(&self) -> Option<ShardPrefix> {
-        (!self.is_shard_zero()).then(|| ShardPrefix { shard: self.shard.0, opened: self.logs().opened })
     }
 
     /// Whether this instance is for shard 0, which alone records the members and their runs.
     pub(crate) fn is_shard_zero(&self) -> bool {
         self.shard == ShardId(0)
-    }
-
-    /// Handles a rejection by a member, which may mean that this node was removed from the cluster.
-    pub(crate) fn note_denied(&self, why: &str) {
-        if why == not_a_member_message(self.node_id()) {
-            let now = Instant::now();
-            let mut expelled = self.expelled.lock().expect("not poisoned");
-            *expelled = Some((expelled.map_or(now, |(first, _)| first), now));
-        }
-    }
-
-    /// How long ago this node was first and last told that it is no longer a member.
-    #[must_use]
-    pub fn expelled(&self) -> Option<(Duration, Duration)> {
-        let expelled = *self.expelled.lock().expect("not poisoned");
-        expelled.map(|(first, last)| (first.elapsed(), last.elapsed()))
-    }
-
-    /// Handles a member's report that this data directory is an older copy, lacks acknowledged entries, or is
-    /// a copy of a running node.
-    pub(crate) fn set_distrusted(&self, why: &str) {
-        if why.starts_with(COPY_PREFIX) {
-            self.copied.send_replace(Some(why.to_owned()));
-        }
-        self.recovering().distrusted_at = Some(Instant::now());
-        if self.is_distrusted() {
-            self.distrusted.notify_one();
-        } else {
-            self.store_distrust(true);
-            self.all_distrusted.lock().expect("not poisoned").iter().for_each(|shard| shard.notify_one());
-        }
-    }
-
-    /// Whether any shard has received such a report within this time.
-    pub(crate) fn was_distrusted_within(&self, time: Duration) -> bool {
-        self.recovering().distrusted_at.is_some_and(|at| at.elapsed() < time)
-    }
-
-    /// Waits until a member reports that this data directory is a copy of a running node. Returns the message
-    /// to exit with.
-    pub(crate) async fn wait_for_copy_report(&self) -> String {
-        let mut copied = self.copied.subscribe();
-        let why = copied.wait_for(Option::is_some).await.expect("`self` owns the sender").clone();
-        format!("{}. {}", why.unwrap_or_default(), self.copy_advice())
-    }
-
-    /// Returns the member that the credentials claim to be, if they name its data directory but not the run
-    /// that this node knows.
-    pub(crate) fn conflicting_member(&self, id: NodeId, it: &Credentials) -> Option<Member> {
-        let known = self.known();
-        let member = known.members.get(&id)?;
-        let is_known = known.newest(id) == Some(it.run());
-        (!is_known && member.incarnation == it.incarnation).then(|| member.clone())
-    }
-
-    /// Records that it is unknown whether this run is the real member, so that the check is not repeated.
-    pub(crate) fn note_undecided(&self, id: NodeId, run: RunId) {
-        self.known().undecided.insert(id, run);
-    }
-
-    /// Whether this run was recorded as undecided.
-    pub(crate) fn is_undecided(&self, id: NodeId, run: RunId) -> bool {
-        self.known().undecided.get(&id) == Some(&run)
-    }
-
-    /// Whether `addr` is the member's bus address in the membership.
-    pub(crate) fn is_member_address(&self, id: NodeId, addr: &str) -> bool {
-        self.known().members.get(&id).is_some_and(|member| member.bus == addr)
-    }
-
-    /// Waits for the next report that this data directory cannot be trusted. A report since the last call
-    /// counts.
-    pub(crate) async fn distrusted(&self) {
-        self.distrusted.notified().await;
-    }
-
-    /// Records that a run of member `id` acknowledged the log up to `index`. Call it before the leader of
-    /// `term` counts the acknowledgement.
-    ///
-    /// # Errors
-    /// If a later run of the member was admitted meanwhile. That run was checked against the acknowledgements
-    /// up to then, so the disk of the earlier run no longer counts.
-    pub(crate) fn record_acknowledged(
-        &self,
-        term: u64,
-        id: NodeId,
-        run: RunId,
-        index: u64,
-    ) -> Result<(), String> {
-        let known = self.known();
-        known.check_run(id, run)?;
-        let mut logs = self.logs();
-        if term > logs.acknowledged.0 {
-            logs.acknowledged = (term, BTreeMap::new());
-        }
-        if term == logs.acknowledged.0 {
-            let last = logs.acknowledged.1.entry(id).or_default();
-            *last = (index.max(last.0), run);
-        }
-        Ok(())
-    }
-
-    /// Checks that `run` is the latest run of member `id` that this node has admitted.
-    ///
-    /// # Errors
-    /// If it is superseded, or the member was removed.
-    pub(crate) fn check_run(&self, id: NodeId, run: RunId) -> Result<(), String> {
-        self.known().check_run(id, run)
-    }
-
-    /// Waits until a later run of member `id` is admitted.
-    pub(crate) async fn superseded(&self, id: NodeId, run: RunId) {
-        loop {
-            let change = self.runs.notified();
-            if self.check_run(id, run).is_err() {
-                return;
-            }
-            change.await;
-        }
-    }
-
-    /// Forgets the acknowledgements because this node does not lead in `term`. Another leader may have
-    /// truncated those entries.
-    pub(crate) fn forget_acknowledged(&self, term: u64) {
-        let mut logs = self.logs();
-        if logs.acknowledged.0 <= term {
-            logs.acknowledged = (term, BTreeMap::new());
-        }
-    }
-
-    /// Every node ID that was ever in use, as far as this node knows.
-    pub fn used_ids(&self) -> Vec<NodeId> {
-        let known = self.known();
-        known.members.keys().chain(known.starts.keys()).copied().collect()
-    }
-
-    /// The IDs that no new member may get. The log may list a removed node whose start was never recorded. A
-    /// node that catches up would take a new member with that ID for a copy.
-    pub fn reserved_ids(&self) -> BTreeSet<NodeId> {
-        let mut ids = self.known().listed.clone();
-        ids.extend(self.used_ids());
-        ids
-    }
-
-    /// Notes the nodes of an applied membership.
-    pub(crate) fn note_applied_members(&self, ids: impl Iterator<Item = NodeId>) {
-        self.known().listed.extend(ids);
-    }
-
-    /// Sets the members' latest runs as read from the snapshot and the log on disk.
-    pub(crate) fn set_stored_starts(&self, runs: BTreeMap<NodeId, RunId>) {
-        self.known().stored = runs;
-    }
-
-    /// Applies a member's latest run from the replicated record.
-    ///
-    /// # Errors
-    /// If the record is about this node and names a run that this data directory lacks. Then the directory is
-    /// an older copy. A node that had only just started, and did not know the record yet, may have admitted
-    /// it (R5).
-    pub fn set_known_start(&self, id: NodeId, start: u64, nonce: u64) -> io::Result<()> {
-        if !self.is_shard_zero() {
-            return Ok(());
-        }
-        let is_older_copy = id == self.node_id() && self.run_history().lacks((start, nonce));
-        if is_older_copy && !is_injected(Bug::ReusedIdentity) {
-            let addresses = self.member_addresses();
-            return Err(self.store_contradiction(Contradiction {
-                cause: Cause::OlderCopy,
-                common: None,
-                addresses,
-            }));
-        }
-        let mut known = self.known();
-        known.starts.insert(id, (start, nonce));
-        self.runs.notify_waiters();
-        if known.seen.get(&id).is_some_and(|s| s.0 <= start) {
-            known.seen.remove(&id);
-        }
-        if known.stored.get(&id).is_some_and(|s| s.0 <= start) {
-            known.stored.remove(&id);
-        }
-        Ok(())
-    }
-
-    /// The runs that are not in the replicated record yet. The leader proposes them.
-    pub fn unrecorded_starts(&self) -> Vec<(NodeId, u64, u64)> {
-        if !self.is_shard_zero() {
-            return Vec::new();
-        }
-        let mut known = self.known();
-        let (me, mine) = (self.node_id(), (self.start(), self.nonce));
-        if me != 0 && known.starts.get(&me).is_none_or(|s| s.0 < mine.0) {
-            known.seen.insert(me, mine);
-        }
-        known.seen.iter().map(|(id, (start, nonce))| (*id, *start, *nonce)).collect()
-    }
-
-    /// Checks another node's credentials. The error tells that node's operator what to do.
-    ///
-    /// An unknown node is admitted: this node's log may be too short to list it, and it may be the only node
-    /// that can extend that log. Raft's rules on votes and logs limit what an unknown node can do.
-    ///
-    /// `is_certain` means that no earlier run can still be alive. Without it, a new run is admitted but does
-    /// not supersede the earlier one (R90).
-    pub(crate) fn check(&self, id: NodeId, it: &Credentials, is_certain: bool) -> Result<(), Refusal> {
-        // A witness learns of starts outside its log, so it may know starts of members that its log does not
-        // list yet.
-        let starts_follow_log = !self.is_witness();
-        let mut known = self.known();
-        let was_heard_of = known.former.contains(&id) || starts_follow_log && known.starts.contains_key(&id);
-        if was_heard_of && !known.members.contains_key(&id) {
-            return Err(not_a_member_message(id).into());
-        }
-        if let Some(member) = known.members.get(&id)
-            && member.incarnation != it.incarnation
-        {
-            return Err(format!(
-                "node {id} is a member with another data directory: if its disk is lost, run QUORATE NODE \
-                 REMOVE {id} on any member and start the new node with --join and without --node-id; \
-                 otherwise start it on its own data directory"
-            )
-            .into());
-        }
-        if is_injected(Bug::ReusedIdentity) {
-            return Ok(());
-        }
-        let newest = known.newest(id);
-        let mut runs = newest.iter().chain(known.stored.get(&id));
-        if let Some((later, _)) = runs.find(|run| is_older(it.run(), **run)) {
-            let why = format!(
-                "the data directory of node {id} is an older copy: its start count is {}, but the cluster \
-                 has seen start {later}. It may lack writes that it acknowledged. If the cluster has a \
-                 leader, run QUORATE NODE REMOVE {id} and start the node with --join on an empty directory",
-                it.start
-            );
-            return Err(Refusal { why, distrust: true });
-        }
-        if !self.is_shard_zero() {
-            return self.check_log(id, it.run(), (it.last, it.term));
-        }
-        if newest != Some(it.run()) {
-            self.check_log(id, it.run(), (it.last, it.term))?;
-        }
-        if is_certain && newest.is_none_or(|(start, _)| start < it.start) && known.members.contains_key(&id) {
-            known.seen.insert(id, (it.start, it.nonce));
-            self.runs.notify_waiters();
-        }
-        Ok(())
-    }
-
-    /// Checks that a run of a member still has the entries that its earlier runs acknowledged in this shard,
-    /// given its last index and vote term.
-    pub(crate) fn check_log(&self, id: NodeId, run: RunId, (last, term): (u64, u64)) -> Result<(), Refusal> {
-        let mut logs = self.logs();
-        // A run cannot lose entries, but the position that it reports may predate its latest acknowledgement.
-        let lacking = logs.acknowledged.1.get(&id).filter(|(index, by)| *by != run && last < *index);
-        let Some((acknowledged, _)) = lacking else { return Ok(()) };
-        let is_recovering = self.recovering().others.get(&id) == Some(&run);
-        if is_recovering || !self.is_shard_zero() && is_injected(Bug::OnlyFirstLogIsChecked) {
-            return Ok(());
-        }
-        let of =
-            if self.is_shard_zero() { String::new() } else { format!(" of shard {}", self.shard.number()) };
-        let why = format!(
-            "node {id} comes back with less than it acknowledged: its log{of} ends at index {last}, but it \
-             had index {acknowledged} on disk. Its data directory is an older copy or was damaged. If the \
-             cluster serves, run QUORATE NODE REMOVE {id} and start the node with --join on an empty \
-             directory. Otherwise follow the runbook \"Volume restore\""
-        );
-        logs.lacking = Some((Instant::now(), why.clone()));
-        // The leader of a later term may have truncated the log legitimately.
-        let distrust = term <= logs.acknowledged.0;
-        if distrust {
-            logs.short_run = Some((Instant::now(), run));
-        }
-        Err(Refusal { why, distrust })
-    }
-
-    /// The run that [`Self::check_log`] has last distrusted, if that happened within `within`.
-    pub(crate) fn recent_short_run(&self, within: Duration) -> Option<RunId> {
-        self.logs().short_run.filter(|(at, _)| at.elapsed() < within).map(|(_, run)| run)
-    }
-
-    /// The message of the last rejection for missing acknowledged entries in this shard, if it happened
-    /// within `within`.
-    #[must_use]
-    pub fn recent_log_rejection(&self, within: Duration) -> Option<String> {
-        self.logs().lacking.clone().filter(|(at, _)| at.elapsed() < within).map(|(_, why)| why)
     }
 
     fn stored(&self) -> std::sync::MutexGuard<'_, IdentityFile> {
@@ -945,11 +543,19 @@ impl Identity {
 }
 
 impl IdentityFile {
+    /// Undoes what a refusal has stored. Only an injected bug does that.
+    fn forget_refusal(&mut self) {
+        self.is_distrusted = false;
+        self.contradiction.take_if(|it| it.cause == Cause::OlderCopy);
+    }
+
+    /// Replaces the file atomically and durably. Blocks.
     fn save(&self, env: &Env, path: &Path) -> io::Result<()> {
         let format = if self.contradiction.is_some() { FORMAT_STOPPED } else { FORMAT };
         let text =
             serde_json::to_string(&Self { format, ..self.clone() }).expect("encoding to memory cannot fail");
         let content = format!("{text}\n{:08x}\n", crc32c::crc32c(text.as_bytes()));
+
         let new: Arc<Path> = path.with_extension("new").into();
         let dir = path.parent().expect("the file is in the data directory").to_path_buf();
         env.disk.run(vec![
@@ -966,7 +572,8 @@ impl IdentityFile {
 /// The JSON text of an identity file, if it matches the checksum on the next line.
 fn checked_json(bytes: &[u8]) -> Option<&str> {
     let mut lines = std::str::from_utf8(bytes).ok()?.lines();
-    let (json, crc) = (lines.next()?, lines.next()?);
+    let json = lines.next()?;
+    let crc = lines.next()?;
     (u32::from_str_radix(crc, 16) == Ok(crc32c::crc32c(json.as_bytes()))).then_some(json)
 }
 
@@ -980,10 +587,13 @@ fn parse(path: &Path, bytes: &[u8]) -> io::Result<IdentityFile> {
         if has_valid_checksum(bytes) { None } else { correct_one_byte(bytes, has_valid_checksum) };
     let json = checked_json(corrected.as_deref().unwrap_or(bytes))
         .ok_or_else(|| damaged(path, "its checksum does not match"))?;
+
+    // The format is read alone first, so that a file of another version is not reported as damaged.
     #[derive(Deserialize)]
     struct Head {
         format: u32,
     }
+
     let not_json = |e: serde_json::Error| damaged(path, &e.to_string());
     match serde_json::from_str::<Head>(json).map_err(not_json)?.format {
         FORMAT | FORMAT_STOPPED => serde_json::from_str(json).map_err(not_json),

@@ -42,9 +42,12 @@ pub(crate) fn summarize(positions: Vec<Position>) -> Vec<Position> {
     let mut summary = Vec::new();
     for term in sorted(positions).chunk_by(|a, b| a.term == b.term) {
         let (last, earlier) = term.split_last().expect("a chunk is not empty");
-        summary.extend(earlier.iter().filter(|it| SAMPLED_OFFSETS.contains(&(it.index - term[0].index))));
+        let first = term[0].index;
+        summary.extend(earlier.iter().filter(|it| SAMPLED_OFFSETS.contains(&(it.index - first))));
         summary.push(*last);
     }
+
+    debug_assert!(summary.is_sorted_by(|a, b| a.index < b.index), "comparisons search a summary by index");
     summary.split_off(summary.len().saturating_sub(POSITIONS_MAX))
 }
 
@@ -82,6 +85,7 @@ pub(crate) fn is_fork_point(own: &[Position], other: &[Position], index: u64) ->
 /// a conflict proves nothing.
 pub(crate) fn covers(other: &[Position], own: &[Position], end: u64) -> bool {
     let Some(term) = term_at(own, end) else { return true };
+
     // Both sides of a fork may have used this term, so they must share a checksum in it. A log that starts at
     // `end` has none.
     let checksummed = Vec::from_iter(own.iter().filter(|it| it.term == term && it.checksum.is_some()));
@@ -94,6 +98,7 @@ pub(crate) fn has_reached(positions: &[Position], term: u64) -> bool {
     positions.last().is_some_and(|last| last.term >= term)
 }
 
+/// The first position whose index is at least `index`.
 fn at_or_after(positions: &[Position], index: u64) -> Option<&Position> {
     positions.get(positions.partition_point(|position| position.index < index))
 }

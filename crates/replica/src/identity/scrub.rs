@@ -14,6 +14,7 @@ impl Identity {
         match disk.read(&self.path, 0, FILE_BYTES_MAX) {
             Ok(bytes) if has_valid_checksum(&bytes) => {
                 let found = parse(&self.path, &bytes)?;
+                // Another incarnation or start count means that another process has written the file.
                 if (found.incarnation, found.start) == (self.incarnation(), self.start()) {
                     return Ok(());
                 }
@@ -25,10 +26,12 @@ impl Identity {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
+
         disk.create_dir(dir)?;
         // The lock file may be gone too.
         let _held_already = disk.lock(dir);
         self.save()?;
+
         let damage = format_args!("{} is missing or damaged", self.path.display());
         self.integrity.repaired(damage, "it was written again from memory");
         Ok(())

@@ -50,22 +50,27 @@ pub(crate) fn on_disk(
     covered: u64,
 ) -> io::Result<BTreeMap<NodeId, RunId>> {
     let mut runs = snapshot.map_or_else(|| Ok(BTreeMap::new()), |file| in_snapshot(snapshots, file))?;
+
     let mut read = covered;
     loop {
         let entries = log.read(ShardId(0), read + 1..u64::MAX, READ_BYTES)?;
         let Some(last) = entries.last() else { return Ok(runs) };
         read = last.index;
+
         for (id, run) in entries.iter().flat_map(in_entry) {
             // An older copy that leads may have recorded a lower start count afterwards.
-            if runs.get(&id).is_none_or(|(start, _)| *start <= run.0) {
+            let (start, _) = run;
+            if runs.get(&id).is_none_or(|(known, _)| *known <= start) {
                 runs.insert(id, run);
             }
         }
     }
 }
 
+/// The runs recorded in a snapshot. It reads only as many chunks as the settings need.
 fn in_snapshot(snapshots: &SnapshotStore, file: &SnapshotFile) -> io::Result<BTreeMap<NodeId, RunId>> {
-    let (mut reader, mut head) = (snapshots.reader(file)?, Vec::new());
+    let mut reader = snapshots.reader(file)?;
+    let mut head = Vec::new();
     while let Some(chunk) = reader.next_chunk()? {
         head.extend_from_slice(&chunk);
         match Restore::metadata(&head) {
@@ -79,10 +84,13 @@ fn in_snapshot(snapshots: &SnapshotStore, file: &SnapshotFile) -> io::Result<BTr
     Ok(BTreeMap::new())
 }
 
+/// The runs that the commands of an entry record.
 fn in_entry(entry: &Entry) -> impl Iterator<Item = (NodeId, RunId)> {
     let batch = BatchReader::new(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Batch as u8);
     let mut reader = batch.map(|(_, reader)| reader);
-    std::iter::from_fn(move || reader.as_mut()?.next_element().ok()?).filter_map(|element| match element {
+    let elements = std::iter::from_fn(move || reader.as_mut()?.next_element().ok()?);
+
+    elements.filter_map(|element| match element {
         Element::Command { args, .. } => match args[..] {
             [RECORD, name, value] => decode(name, value),
             _ => None,

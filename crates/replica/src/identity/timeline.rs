@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::level::behaviour;
 use quorate_keyspace::{FORK_TERMS, TAKEOVER_TERMS, fork_term_at};
 use serde::{Deserialize, Serialize};
@@ -34,7 +34,12 @@ pub type Ancestry = Vec<(u64, u64)>;
 /// made at least a second earlier.
 pub(crate) fn fork_term(used: u64, now_ms: u64, node: NodeId, level: u16) -> u64 {
     let block = if behaviour(level).forks_by_timeline { FORK_TERMS } else { TAKEOVER_TERMS };
-    fork_term_at(now_ms).max((used / block + 1) * block) + node * TERMS_PER_NODE % FORK_TERMS
+    let above_used = (used / block + 1) * block;
+    let node_offset = node * TERMS_PER_NODE % FORK_TERMS;
+
+    let term = fork_term_at(now_ms).max(above_used) + node_offset;
+    debug_assert!(term > used, "a fork outranks every known term (R194)");
+    term
 }
 
 /// Where a timeline comes from. It is empty for the takeovers of release b60eeed.
@@ -74,8 +79,9 @@ impl Lineage {
     /// Whether a member of the `earlier` timeline has made this fork instead of joining it. No log is forced
     /// before all members have joined, so the logs of both are still those of one Raft group.
     fn is_concurrent_with(&self, earlier: &Self) -> bool {
-        self.continues.iter().any(|term| earlier.continues.contains(term))
-            && self.members.iter().all(|it| earlier.members.contains(it))
+        let has_same_parent = self.continues.iter().any(|term| earlier.continues.contains(term));
+        let adds_no_member = self.members.iter().all(|it| earlier.members.contains(it));
+        has_same_parent && adds_no_member
     }
 }
 
@@ -95,7 +101,7 @@ pub struct Timeline {
     pub is_fenced: bool,
     /// The bus addresses of the other members, while there are two regions or after a fork.
     pub peers: Vec<String>,
-    /// See the type.
+    /// Where the timeline comes from.
     #[serde(default)]
     pub lineage: Lineage,
     /// This node votes only for logs that end in this term or a later one. `None` stands for `term`.
@@ -165,9 +171,12 @@ impl Timeline {
 
     /// The ancestry of a fork from a log of this timeline that has these terms.
     pub(crate) fn ancestry_with(&self, terms: Ancestry) -> Ancestry {
+        // The log is the authority for its own terms. The stored ancestry adds those that compaction has
+        // purged.
         let mut ancestry = self.ancestry.clone();
         ancestry.retain(|(term, _)| terms.first().is_none_or(|(first, _)| term < first));
         ancestry.extend(terms);
+
         ancestry.split_off(ancestry.len().saturating_sub(ANCESTRY_MAX))
     }
 
@@ -204,29 +213,36 @@ impl Timeline {
 
     /// Moves to a later timeline, which ends any promise.
     pub(crate) fn follow(&mut self, later: &Self) {
-        let (promised, peers) = (later.term, std::mem::take(&mut self.peers));
+        let peers = std::mem::take(&mut self.peers);
+
+        // `ANY_CLUSTER` is not inherited, but the node that has it keeps it.
         let keeps_wildcard = self.lineage.predecessors.contains(&ANY_CLUSTER);
         let mut lineage = later.lineage.inherited();
         lineage.predecessors.extend(keeps_wildcard.then_some(ANY_CLUSTER));
+
         *self = Self {
             lineage,
-            promised,
+            promised: later.term,
             peers,
             is_fenced: false,
             election_floor: None,
             superseded_by: None,
             ..later.clone()
         };
+        debug_assert!(!self.is_detached(), "a node that follows a timeline exchanges Raft messages on it");
     }
 
-    /// Makes the transition [`Transition::Continue`].
+    /// Moves to a later timeline that continues this one, so the node keeps its logs.
     pub fn continue_on(&mut self, later: &Self) {
+        // If no log has an entry of the later timeline yet, its term as the floor would prevent every
+        // election.
         let floor = self.election_floor.unwrap_or(self.term);
         self.follow(later);
         self.election_floor = Some(floor);
     }
 
-    /// See [`Identity::proposal_floor`].
+    /// The lowest term in which a node may propose writes. Only a fork that keeps the logs has one, because
+    /// only there can a leader keep its earlier term (R195).
     pub(super) fn proposal_floor(&self) -> u64 {
         if self.lineage.continues.is_empty() { 0 } else { self.term }
     }
@@ -238,11 +254,17 @@ impl Timeline {
 
 /// Tells a connection whether the node is still on the timeline on which it was opened.
 #[derive(Clone)]
-pub(crate) struct TimelineGuard(Arc<AtomicU64>, u64);
+pub(crate) struct TimelineGuard {
+    /// The node's current [`Identity::bus_cluster`].
+    current: Arc<AtomicU64>,
+    /// Its value in the handshake of the connection.
+    opened: u64,
+}
 
 impl TimelineGuard {
     pub(crate) fn check(&self) -> io::Result<()> {
-        if self.0.load(Ordering::SeqCst) == self.1 || is_injected(Bug::TakeoverLeavesLinkOpen) {
+        inject!(TakeoverLeavesLinkOpen => return Ok(()));
+        if self.current.load(Ordering::SeqCst) == self.opened {
             return Ok(());
         }
         Err(io::Error::new(
@@ -253,7 +275,8 @@ impl TimelineGuard {
 }
 
 impl IdentityFile {
-    /// See [`Identity::bus_cluster`].
+    /// The cluster ID that handshakes compare. A detached or contradicted node mixes in its random
+    /// incarnation, so that it matches no other node.
     pub(super) fn bus_cluster(&self) -> u64 {
         let is_detached = self.timeline.is_detached() || self.contradiction.is_some();
         self.cluster ^ if is_detached { self.incarnation } else { self.timeline.term }
@@ -271,33 +294,48 @@ impl IdentityFile {
             .is_some_and(|place| place.file != file && !place.file.is_empty() && !file.is_empty())
     }
 
-    /// See [`Identity::transition_to`].
+    /// What this node must do about a node of `cluster` that is on the timeline `other`. `None` unless that
+    /// supersedes its own.
     fn transition_to(
         &self,
         cluster: u64,
         other: &Timeline,
         is_at_member_address: bool,
     ) -> Option<Transition> {
-        let (own, lineage) = (&self.timeline, &other.lineage);
         if cluster != self.cluster {
-            let is_ours =
-                |id: &u64| *id == self.cluster || *id != ANY_CLUSTER && own.lineage.predecessors.contains(id);
-            let is_related = lineage.predecessors.iter().chain([&cluster]).any(is_ours)
-                || is_at_member_address && lineage.predecessors.contains(&ANY_CLUSTER);
-            return (is_related && lineage.ordered > own.lineage.ordered && other.is_final())
-                .then_some(Transition::Stop);
+            return self.is_replaced_by(cluster, other, is_at_member_address).then_some(Transition::Stop);
         }
-        if other.term <= own.term || !other.is_committed && other.term != own.promised {
-            None
-        } else if !lineage.members.is_empty() && !lineage.members.contains(&self.incarnation) {
-            Some(Transition::Stop)
-        } else if (lineage.continues.contains(&own.term) || lineage.is_concurrent_with(&own.lineage))
-            && !own.is_fenced
-        {
-            Some(Transition::Continue)
-        } else {
-            Some(Transition::Rewind)
+
+        // A takeover that is not committed may still fail, so only the nodes that take part follow it.
+        let own = &self.timeline;
+        let is_binding = other.is_committed || other.term == own.promised;
+        if other.term <= own.term || !is_binding {
+            return None;
         }
+
+        // The takeovers of release b60eeed list no members, and keep them all.
+        let lineage = &other.lineage;
+        if !lineage.members.is_empty() && !lineage.members.contains(&self.incarnation) {
+            return Some(Transition::Stop);
+        }
+
+        // A fenced node has already learned that it cannot keep its log.
+        let keeps_logs = lineage.continues.contains(&own.term) || lineage.is_concurrent_with(&own.lineage);
+        Some(if keeps_logs && !own.is_fenced { Transition::Continue } else { Transition::Rewind })
+    }
+
+    /// Whether another cluster, which is on the timeline `other`, replaces that of this node.
+    fn is_replaced_by(&self, cluster: u64, other: &Timeline, is_at_member_address: bool) -> bool {
+        let own = &self.timeline.lineage;
+        let theirs = &other.lineage;
+
+        let is_ours = |id: &u64| *id == self.cluster || (*id != ANY_CLUSTER && own.predecessors.contains(id));
+        let shares_ancestor = theirs.predecessors.iter().chain([&cluster]).any(is_ours);
+        let has_taken_address = is_at_member_address && theirs.predecessors.contains(&ANY_CLUSTER);
+
+        // Only forks that an operator has ordered count, because the old nodes may take over automatically.
+        let is_later = theirs.ordered > own.ordered;
+        (shares_ancestor || has_taken_address) && is_later && other.is_final()
     }
 }
 
@@ -321,12 +359,17 @@ impl Identity {
         has_foreign_backups: bool,
     ) -> io::Result<()> {
         let stored = &mut *self.stored();
+        debug_assert_ne!(stored.cluster, cluster, "a forced log never meets the old members (R8)");
+        stored.cluster = cluster;
+        stored.timeline = timeline;
+        stored.place = None;
         stored.has_foreign_backups = has_foreign_backups;
+
         // The history of this directory is that of the new cluster.
         stored.is_distrusted = false;
         stored.contradiction = None;
         stored.stopped_members.clear();
-        (stored.cluster, stored.timeline, stored.place) = (cluster, timeline, None);
+
         self.bus_cluster.store(stored.bus_cluster(), Ordering::SeqCst);
         stored.save(&self.env, &self.path)
     }
@@ -353,12 +396,15 @@ impl Identity {
         let mut stored = self.stored();
         let mut new = stored.clone();
         change(&mut new.timeline);
-        if new != *stored {
-            new.save(&self.env, &self.path)?;
-            self.proposal_floor.store(new.timeline.proposal_floor(), Ordering::SeqCst);
-            self.bus_cluster.store(new.bus_cluster(), Ordering::SeqCst);
-            *stored = new;
+        if new == *stored {
+            return Ok(());
         }
+
+        // The node acts on a timeline only once it is durable, so that a crash cannot take it back.
+        new.save(&self.env, &self.path)?;
+        self.proposal_floor.store(new.timeline.proposal_floor(), Ordering::SeqCst);
+        self.bus_cluster.store(new.bus_cluster(), Ordering::SeqCst);
+        *stored = new;
         Ok(())
     }
 
@@ -381,11 +427,13 @@ impl Identity {
         generation_mask(self.shard.generation())
     }
 
-    /// Like [`Self::bus_cluster`], but a detached node has that of the timeline that its files belong to
-    /// (R198).
+    /// The cluster ID in the handshake of a repair. Unlike in [`Self::bus_cluster`], a detached node has that
+    /// of the timeline that its files belong to (R198).
     pub(crate) fn repair_cluster(&self) -> u64 {
         let mut attached = self.stored().clone();
-        (attached.timeline.is_fenced, attached.timeline.promised) = (false, attached.timeline.term);
+        attached.timeline.is_fenced = false;
+        attached.timeline.promised = attached.timeline.term;
+        debug_assert!(!attached.timeline.is_detached(), "a repair reaches the nodes of its own timeline");
         attached.bus_cluster()
     }
 
@@ -397,16 +445,17 @@ impl Identity {
 
     /// The guard of a connection whose handshake had this [`Self::bus_cluster`].
     pub(crate) fn timeline_guard(&self, bus_cluster: u64) -> TimelineGuard {
-        TimelineGuard(self.bus_cluster.clone(), bus_cluster)
+        TimelineGuard { current: self.bus_cluster.clone(), opened: bus_cluster }
     }
 
     /// Whether a log that ends in this term may be elected. Until it has the entry of the takeover, it lists
     /// the former voters (R160).
     pub fn may_lead_after(&self, last_term: u64) -> bool {
+        inject!(FencedRegionElects => return true);
+
+        // A timeline describes only log 0.
         let timeline = &self.stored().timeline;
-        !self.is_shard_zero()
-            || last_term >= timeline.election_floor.unwrap_or(timeline.term)
-            || is_injected(Bug::FencedRegionElects)
+        !self.is_shard_zero() || last_term >= timeline.election_floor.unwrap_or(timeline.term)
     }
 }
 

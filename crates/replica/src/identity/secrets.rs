@@ -1,0 +1,85 @@
+//! The checksums of the cluster secret in the identity file. They show whether the secret in the data
+//! directory is damaged or has been replaced.
+
+use std::io;
+
+use quorate_bus::secret::{self, Secret};
+use quorate_log::correct_one_byte;
+
+use super::{Identity, IdentityFile};
+
+impl Identity {
+    /// Whether a secret read from the data directory matches a recorded checksum.
+    pub fn matches_secret(&self, secret: &Secret) -> bool {
+        let stored = self.stored();
+        let checksum = Some(secret.checksum());
+        stored.secret.is_none() || stored.secret == checksum || stored.next_secret == checksum
+    }
+
+    /// Whether this is the node's current secret, or the previous or next one of a rotation.
+    pub fn knows_secret(&self, secret: &Secret) -> bool {
+        let stored = self.stored();
+        [stored.previous_secret, stored.secret, stored.next_secret].contains(&Some(secret.checksum()))
+    }
+
+    /// Durably records the secrets of a running node. Blocks, but without holding the lock that the Raft side
+    /// takes.
+    pub(crate) fn record_secrets(&self, current: &Secret, next: Option<&Secret>) -> io::Result<()> {
+        let old = self.stored().clone();
+        let secret = Some(current.checksum());
+        let next_secret = next.map(Secret::checksum);
+        let previous_secret = if secret == old.secret { old.previous_secret } else { old.secret };
+        let new = IdentityFile { secret, next_secret, previous_secret, ..old.clone() };
+        if new == old {
+            return Ok(());
+        }
+
+        new.save(&self.env, &self.path)?;
+        let stored = &mut *self.stored();
+        stored.secret = secret;
+        stored.next_secret = next_secret;
+        stored.previous_secret = previous_secret;
+        Ok(())
+    }
+
+    /// Durably stores the cluster secret in the data directory. Blocks; call it before the node serves.
+    pub fn store_secret(&self, secret: &Secret) -> io::Result<()> {
+        let dir = self.path.parent().expect("the file is in the data directory");
+        if Secret::stored_in(&self.env, dir).ok().flatten().as_ref() != Some(secret) {
+            secret.store(&self.env, dir)?;
+        }
+
+        let checksum = Some(secret.checksum());
+        if self.stored().next_secret == checksum {
+            // The rotation was completed while the node was down.
+            return self.record_secrets(secret, None);
+        }
+
+        let recorded = std::mem::replace(&mut self.stored().secret, checksum);
+        if recorded == checksum {
+            return Ok(());
+        }
+        self.save()
+    }
+
+    /// Corrects one wrong byte in the stored cluster secret.
+    pub(super) fn repair_secret(&self) -> io::Result<()> {
+        let is_valid = |file: &[u8]| Secret::parse(file).is_ok_and(|secret| self.matches_secret(&secret));
+        let path = Secret::path(self.dir());
+        let Some(file) = secret::read(&self.env, &path)? else { return Ok(()) };
+
+        // Without a recorded checksum, nothing shows which correction is right.
+        let has_checksum = self.stored().secret.is_some();
+        if !has_checksum || is_valid(&file) {
+            return Ok(());
+        }
+
+        if let Some(corrected) = correct_one_byte(&file, is_valid)
+            && let Ok(secret) = Secret::parse(&corrected)
+        {
+            secret.store(&self.env, self.dir())?;
+            self.integrity.repaired(path.display(), "its checksum has corrected one byte");
+        }
+        Ok(())
+    }
+}
