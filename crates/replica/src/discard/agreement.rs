@@ -5,7 +5,7 @@
 //! changes its requests only at a restart, which ends whatever it was applying. So two members cannot both
 //! complete the entry with different requests. Cancelling is the agreement on no requests.
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 
 use super::Place;
@@ -68,6 +68,7 @@ impl Hold {
     /// respond.
     pub(crate) fn next_step(&self, answers: &[(NodeId, Option<Answer>)]) -> Step {
         if let Some(step) = self.follow_saved_state(answers) {
+            debug_assert!(self.takes_part || step != Step::Proceed, "only a participant discards");
             return step;
         }
 
@@ -78,14 +79,18 @@ impl Hold {
         if !self.takes_part {
             obstacles.insert(0, self.own_obstacle().to_owned());
         }
-        if obstacles.is_empty() { Step::Proceed } else { Step::Wait(obstacles.join("; ")) }
+
+        if !obstacles.is_empty() {
+            return Step::Wait(obstacles.join("; "));
+        }
+        debug_assert!(self.takes_part, "only a participant discards");
+        Step::Proceed
     }
 
     /// A saved state wins, because its node may have acknowledged writes that depend on it.
     fn follow_saved_state(&self, answers: &[(NodeId, Option<Answer>)]) -> Option<Step> {
-        if is_injected(Bug::DiscardIgnoresAppliedReplica) {
-            return None;
-        }
+        inject!(DiscardIgnoresAppliedReplica => return None);
+
         let saved = answers.iter().filter_map(|(id, answer)| match answer {
             Some(Answer { state: EntryState::Saved(places), barrier }) => Some((*barrier, *id, places)),
             _ => None,
@@ -97,13 +102,13 @@ impl Hold {
         Some(if has_done_the_same { Step::Proceed } else { Step::Copy { source, barrier } })
     }
 
+    /// Why a replica that takes no part in the discard waits.
     fn own_obstacle(&self) -> &'static str {
-        match self.places.is_empty() {
-            true => "other members have discarded a request, and none of them offers a snapshot yet",
-            false => {
-                "this node has ended without recording its position, so it may have acknowledged the \
-                 request: append +accept-loss to the ID to discard it anyway"
-            }
+        if self.places.is_empty() {
+            "other members have discarded a request, and none of them offers a snapshot yet"
+        } else {
+            "this node has ended without recording its position, so it may have acknowledged the request: \
+             append +accept-loss to the ID to discard it anyway"
         }
     }
 
@@ -120,8 +125,8 @@ impl Hold {
             Some(EntryState::Pending) if cancels => return None,
             Some(EntryState::Pending) => "has not reached the entry, or lacks the ID in discard-requests",
             Some(EntryState::Unsure) => "may have acknowledged the request, and lacks +accept-loss",
-            Some(_) if is_injected(Bug::DiscardIgnoresAppliedReplica) => return None,
             Some(EntryState::Applied | EntryState::Saved(_)) => {
+                inject!(DiscardIgnoresAppliedReplica => return None);
                 "has applied the entry, so this node waits for its snapshot"
             }
         };

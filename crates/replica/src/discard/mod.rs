@@ -55,6 +55,7 @@ impl RequestId {
             Place::Element(number) => (0, number),
             Place::Indirect(number) => (1, number),
         };
+
         let words = [shard.into(), index, kind, number.into(), seed];
         Self { shard, index, place, checksum: crc32c::crc32c(words.map(u64::to_le_bytes).as_flattened()) }
     }
@@ -67,6 +68,7 @@ impl RequestId {
     fn parse(text: &str) -> Option<Self> {
         let (shard, rest) = text.split_once('/').unwrap_or(("0", text));
         let [index, place, checksum] = Vec::from_iter(rest.split(':'))[..] else { return None };
+
         let place = match place.strip_prefix('i') {
             Some(number) => Place::Indirect(number.parse().ok()?),
             None => Place::Element(place.parse().ok()?),
@@ -112,6 +114,7 @@ impl DiscardOrder {
                  It may be followed by +accept-loss and +without-NODE"
             )
         };
+
         let orders = text.split(',').map(str::trim).filter(|order| !order.is_empty());
         orders.map(|order| Self::parse(order).ok_or_else(|| invalid(order))).collect()
     }
@@ -120,6 +123,7 @@ impl DiscardOrder {
         let mut words = text.split('+');
         let mut order =
             Self { id: RequestId::parse(words.next()?)?, accepts_loss: false, without: Vec::new() };
+
         for option in words {
             match option {
                 "accept-loss" => order.accepts_loss = true,

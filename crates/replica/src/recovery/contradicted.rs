@@ -45,20 +45,25 @@ pub async fn refuse_start(
     let client = TimelineClient::new(env, identity, secret);
     let mut addresses = client.recorded_peers();
     addresses.extend(contradiction.addresses.iter().chain(hints).cloned());
-    let reports = join_all(
-        addresses.iter().map(|addr| client.0.exchange_reports(addr, || HistoryReport::of(identity))),
-    )
-    .await;
-    let is_removed =
-        reports.iter().flatten().any(|other| other.quorum.is_serving && other.receiver.is_none())
-            || is_replaced(&client, identity, &addresses).await;
 
+    // The exchange also informs each member of the contradiction.
+    let TimelineClient(dialer) = &client;
+    let exchanges =
+        addresses.iter().map(|addr| dialer.exchange_reports(addr, || HistoryReport::of(identity)));
+    let reports = join_all(exchanges).await;
+
+    let serves_without_this_node =
+        reports.iter().flatten().any(|other| other.quorum.is_serving && other.receiver.is_none());
+    let is_removed = serves_without_this_node || is_replaced(&client, identity, &addresses).await;
+
+    // After a failure, `common` stays stored, so that the next start tries again.
     if let Some(common) = contradiction.common {
         match list_writes_after(env, identity, common) {
             Ok(()) => identity.mark_writes_listed(),
             Err(error) => tracing::warn!(%error, "cannot list the writes that only this node has"),
         }
     }
+
     Some(RefusedStart {
         error: Contradicted::error(identity.node_id(), contradiction.cause, false),
         is_removed,
@@ -81,6 +86,7 @@ fn list_writes_after(env: &Env, identity: &Identity, common: u64) -> io::Result<
     if shard_count(&log) > 1 {
         return Ok(());
     }
+
     let origin =
         format!("node {} has another history than its cluster after entry {common}", identity.node_id());
     let copy = DroppedData::of(env, dir, origin, 1)?;

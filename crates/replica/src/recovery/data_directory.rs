@@ -32,7 +32,8 @@ pub(super) fn snapshot_files(
     dir: &Path,
     shard: ShardId,
 ) -> io::Result<Vec<(IndexTerm, SnapshotFile)>> {
-    let (dir, mut found) = (snapshot_dir(dir, shard), Vec::new());
+    let dir = snapshot_dir(dir, shard);
+    let mut found = Vec::new();
     for name in env.disk.list(&dir)? {
         let path = dir.join(&name);
         if let Some((last, bytes)) = SnapshotStore::last_entry_of(&name).zip(env.disk.len(&path)?) {

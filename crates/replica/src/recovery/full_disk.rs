@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_env::{Env, Op};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::ShardId;
 use tokio::sync::oneshot;
 
@@ -23,9 +23,10 @@ const SEGMENTS_NEEDED: u64 = 3;
 /// The caller has locked the data directory.
 pub async fn make_room(env: &Env, dir: &Path, segment_bytes: u64) -> io::Result<u64> {
     let is_short = |free: &u64| *free < SEGMENTS_NEEDED * segment_bytes;
-    if free_bytes(env, dir).await.filter(is_short).is_none() || is_injected(Bug::FullDiskPreventsStart) {
+    if free_bytes(env, dir).await.filter(is_short).is_none() {
         return Ok(segment_bytes);
     }
+    inject!(FullDiskPreventsStart => return Ok(segment_bytes));
 
     remove_unneeded_files(env, dir)?;
     let Some(free) = free_bytes(env, dir).await.filter(is_short) else { return Ok(segment_bytes) };
@@ -53,9 +54,10 @@ fn remove_unneeded_files(env: &Env, dir: &Path) -> io::Result<()> {
     remove_matching(env, dir.join("log"), quorate_log::is_spare)?;
 
     let others = env.disk.list(&dir.join("shards"))?.into_iter().filter_map(|name| name.parse().ok());
-    others
-        .chain([0])
-        .try_for_each(|shard| remove_matching(env, snapshot_dir(dir, ShardId(shard)), is_unfinished))
+    for shard in others.chain([0]) {
+        remove_matching(env, snapshot_dir(dir, ShardId(shard)), is_unfinished)?;
+    }
+    Ok(())
 }
 
 fn remove_matching(env: &Env, dir: PathBuf, matches: fn(&str) -> bool) -> io::Result<()> {
@@ -64,6 +66,7 @@ fn remove_matching(env: &Env, dir: PathBuf, matches: fn(&str) -> bool) -> io::Re
     if ops.is_empty() {
         return Ok(());
     }
+
     // A file system may free the space only once the removal is durable.
     ops.push(Op::SyncDir { path: dir });
     env.disk.run(ops)

@@ -27,6 +27,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Predecessor {
     /// The new cluster keeps it, because only an authenticated message stops a node (R92).
     pub(super) secret: Option<Secret>,
+    /// The IDs by which its nodes may know it.
     clusters: Vec<u64>,
     /// The ID of the backup chain that is restored.
     chain: Option<u64>,
@@ -98,9 +99,11 @@ impl Predecessor {
     /// Adds the cluster that has created the restored data, if only a secret names the predecessor. Its
     /// replacements know that ID too.
     pub(super) fn with_origin_of(mut self, state: &Keyspace) -> Self {
-        if let Some(id) = state.cluster_id().filter(|_| self.clusters == [ANY_CLUSTER]) {
+        let is_named_by_secret = self.clusters == [ANY_CLUSTER];
+        if is_named_by_secret && let Some(id) = state.cluster_id() {
             self.clusters.push(u128::from_le_bytes(id) as u64);
         }
+
         if let Some(chain) = self.chain {
             // This inverts `Identity::backup_cluster`. The timeline is the first one, or that of the last
             // term. The wrong ID matches no cluster.
@@ -111,7 +114,8 @@ impl Predecessor {
     }
 
     fn of_directory(env: &Env, dir: &Path) -> io::Result<Self> {
-        let (found, stored) = (inspect(env, dir)?, Identity::stored_in(env, dir)?.unwrap_or_default());
+        let found = inspect(env, dir)?;
+        let stored = Identity::stored_in(env, dir)?.unwrap_or_default();
         let secret = Secret::stored_in(env, dir).ok().flatten();
         Ok(Self {
             secret,
@@ -130,9 +134,11 @@ impl Predecessor {
     /// # Errors
     /// If this is a member's own directory, and its cluster serves or has a later timeline.
     pub async fn find(env: &Env, dir: &Path) -> io::Result<Succession> {
-        let (this, stored) =
-            (Self::of_directory(env, dir)?, Identity::stored_in(env, dir)?.unwrap_or_default());
+        let this = Self::of_directory(env, dir)?;
+        let stored = Identity::stored_in(env, dir)?.unwrap_or_default();
         let copy = || Ok(Succession::Separate(format!("{} is a copy", dir.display())));
+
+        // First, what the directory shows by itself.
         if stored.ran_on_other_files(&env.disk.dir_fingerprint(dir)) {
             return copy();
         }
@@ -145,34 +151,36 @@ impl Predecessor {
         let Some(secret) = &this.secret else {
             return Ok(Succession::Separate(format!("{} has no cluster secret", dir.display())));
         };
+
         let identity = Identity::of_file(env, dir, stored, false).into();
         let client = TimelineClient::new(env, &identity, secret);
         let mut addresses = client.recorded_peers();
         addresses.extend(this.members.values().map(|member| member.bus.clone()));
         let answers = join_all(addresses.iter().map(|bus| client.announce("", bus, REQUEST_TIMEOUT))).await;
+
+        // If the node of this directory responds, it runs on the original.
         if answers.iter().flatten().any(|report| report.incarnation == identity.incarnation()) {
             return copy();
         }
+
         let mut unknown = None;
         for (bus, answer) in addresses.iter().zip(answers) {
-            let state = match answer {
-                Ok(report)
-                    if identity
-                        .transition_to(report.announcement.cluster, report.timeline(), true)
-                        .is_some() =>
-                {
-                    "is on a later timeline, so the cluster has already been recovered"
-                }
-                Ok(report) if report.announcement.cluster == identity.cluster() && report.has_leader => {
-                    "has a leader, so the cluster still serves"
-                }
-                answer => {
-                    unknown = unknown.or(answer.is_ok_and(|report| report.is_older_release()).then_some(bus));
-                    continue;
-                }
-            };
-            return Err(refusal(&format!("the node at {bus} {state}")));
+            let Ok(report) = answer else { continue };
+            let cluster = report.announcement.cluster;
+            let refuse = |state| Err(refusal(&format!("the node at {bus} {state}")));
+
+            if identity.transition_to(cluster, report.timeline(), true).is_some() {
+                return refuse("is on a later timeline, so the cluster has already been recovered");
+            }
+            if cluster == identity.cluster() && report.has_leader {
+                return refuse("has a leader, so the cluster still serves");
+            }
+            if report.is_older_release() {
+                unknown.get_or_insert(bus);
+            }
         }
+
+        // A node that cannot be asked may still serve, and must not be stopped without the operator's order.
         Ok(match unknown {
             Some(bus) => Succession::Separate(format!(
                 "a node runs at {bus}, and this command cannot ask it for its state"
@@ -186,7 +194,7 @@ impl Predecessor {
         self.timeline.rank().max(self.timeline.promised)
     }
 
-    /// The first timeline of the new cluster.
+    /// The first timeline of the new cluster. It keeps none of the old members.
     pub(super) fn successor(&self, term: u64) -> Timeline {
         let lost = Vec::from_iter(self.members.keys().copied());
         let fork = self.timeline.fork(term, Vec::new(), &self.members, &lost);

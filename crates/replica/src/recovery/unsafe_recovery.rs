@@ -32,9 +32,10 @@ use quorate_keyspace::{INITIAL_VOTERS_PREFIX, Keyspace, TxnId};
 use quorate_log::{Durability, Log, Options, Recovery, ShardId};
 
 use super::data_directory::{shard_count, snapshot_dir, snapshots_of};
-use super::point_in_time::shards::merge_error;
+use super::point_in_time::merge::merge_error;
 use super::point_in_time::{self, RecoveryPoint, RecoveryTarget};
 use super::predecessor::Predecessor;
+use super::repair::snapshots::damage_that_needs_a_peer;
 use super::rewind::lost_writes::History;
 use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
 use crate::dropped::DroppedData;
@@ -47,7 +48,7 @@ use crate::raft::timelines::logged_level;
 use crate::snapshot::SnapshotStore;
 use crate::transport::messages::LogDoubts;
 use crate::types::{
-    Entry, Member, Membership, NodeId, Role, Vote, log_id, members_of, shared_members, term_of,
+    Entry, Member, Membership, NodeId, Role, SnapshotMeta, Vote, log_id, members_of, shared_members, term_of,
 };
 
 /// The shard that defines the membership.
@@ -152,6 +153,14 @@ pub struct ShardCut {
     pub time_ms: u64,
 }
 
+impl ShardCut {
+    /// Whether the cut removes entries from the log.
+    fn drops_entries(&self) -> bool {
+        let (_, last_index) = self.last;
+        self.kept < last_index
+    }
+}
+
 /// A transaction that other shards may have committed, but one shard never will.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PartialTransaction {
@@ -169,35 +178,46 @@ pub struct PartialTransaction {
 /// # Errors
 /// If a log does not reach back to a snapshot or to `point`, or if a slot belongs to no shard or to two.
 pub fn consistent_cut(env: &Env, dir: &Path, point: Option<RecoveryPoint>) -> io::Result<ConsistentCut> {
-    let (log, mut ends) = (point_in_time::open_log_read_only(env, dir)?, ConsistentCut::default());
-    if shard_count(&log) == 1 {
-        // After the recovery, no peer can supply a snapshot any more.
-        let end = point.map_or(u64::MAX, |point| point.entry);
-        if let Some(damage) = super::repair::snapshots::damage_that_needs_a_peer(env, dir, &log, SHARD, end)?
-        {
-            let damage = damage.to_string();
-            let why = format!(
-                "{}. Use the data directory of another node, or restore a backup",
-                damage.trim_end_matches(['.', ' '])
-            );
-            return Err(refused(dir, &why));
-        }
+    let log = point_in_time::open_log_read_only(env, dir)?;
+    let is_single_log = shard_count(&log) == 1;
+
+    if is_single_log {
+        check_snapshots(env, dir, &log, point)?;
     }
     if let Some(point) = point {
         point_in_time::check_start_after_rollback(env, dir, &log, point)?;
     }
-    if shard_count(&log) == 1 {
-        return Ok(ends);
-    }
 
-    let mut shards = point_in_time::replay_dir(
-        env,
-        dir,
-        &log,
-        point.map_or(RecoveryTarget::Newest, RecoveryTarget::Before),
-    )?;
+    if is_single_log { Ok(ConsistentCut::default()) } else { cut_by_replay(env, dir, &log, point) }
+}
+
+/// Refuses a single log that depends on a damaged snapshot. After the recovery, no peer can supply a snapshot
+/// any more.
+fn check_snapshots(env: &Env, dir: &Path, log: &Log, point: Option<RecoveryPoint>) -> io::Result<()> {
+    let end = point.map_or(u64::MAX, |point| point.entry);
+    let Some(damage) = damage_that_needs_a_peer(env, dir, log, SHARD, end)? else { return Ok(()) };
+
+    let damage = damage.to_string();
+    let why = format!(
+        "{}. Use the data directory of another node, or restore a backup",
+        damage.trim_end_matches(['.', ' '])
+    );
+    Err(refused(dir, &why))
+}
+
+/// Replays several logs together, and returns where each one has stopped.
+fn cut_by_replay(
+    env: &Env,
+    dir: &Path,
+    log: &Log,
+    point: Option<RecoveryPoint>,
+) -> io::Result<ConsistentCut> {
+    let target = point.map_or(RecoveryTarget::Newest, RecoveryTarget::Before);
+    let mut shards = point_in_time::replay_dir(env, dir, log, target)?;
+
+    let mut ends = ConsistentCut::default();
     for (shard, state) in (0..).zip(shards.states()) {
-        let last = ShardData::read(env, dir, &log, log.shard_id(shard))?.map_or((0, 0), |data| data.last);
+        let last = ShardData::read(env, dir, log, log.shard_id(shard))?.map_or((0, 0), |data| data.last);
         ends.shards.push(ShardCut { last, kept: state.index(), time_ms: state.time_ms() });
     }
     for (tid, shard) in shards.partial_transactions() {
@@ -206,6 +226,8 @@ pub fn consistent_cut(env: &Env, dir: &Path, point: Option<RecoveryPoint>) -> io
     }
     let names = shards.states().take(1).flat_map(|first| first.metadata().keys());
     ends.named = names.filter(|name| name.starts_with(INITIAL_VOTERS_PREFIX)).count() as u32;
+
+    // At the cut, each slot must belong to exactly one shard.
     shards.resolve_locks(|_, _, _| {});
     Keyspace::check_slots(&shards.states().collect::<Vec<_>>()).map_err(|error| merge_error(&error))?;
     Ok(ends)
@@ -213,6 +235,7 @@ pub fn consistent_cut(env: &Env, dir: &Path, point: Option<RecoveryPoint>) -> io
 
 /// Locks the data directory until the process exits. Fails with `ResourceBusy` if a node is running on it.
 pub fn lock(env: &Env, dir: &Path) -> io::Result<()> {
+    // Check this first, so that a mistyped path gets no lock file.
     if env.disk.len(&Identity::path(dir))?.is_none() {
         let text = format!("{} is not the data directory of a node: it has no identity file", dir.display());
         return Err(io::Error::new(io::ErrorKind::NotFound, text));
@@ -231,9 +254,11 @@ pub fn inspect(env: &Env, dir: &Path) -> io::Result<Inspection> {
     if recovery.fresh {
         return Err(refused(dir, "it has an identity file but no log, so its data is lost"));
     }
+
     let data = ShardData::read(env, dir, &log, SHARD)?.ok_or_else(|| refused(dir, NO_DATA))?;
     let damage = damage_of(&recovery);
     let durable = recovery.durable.iter().find(|(shard, _)| *shard == SHARD).map(|(_, index)| *index);
+
     Ok(Inspection {
         node_id: stored.node_id,
         cluster: stored.cluster,
@@ -266,7 +291,8 @@ pub async fn accept_loss(env: &Env, dir: &Path, point: Option<RecoveryPoint>) ->
     accept_loss_replacing(env, dir, point, Predecessor::find(env, dir).await?.predecessor()).await
 }
 
-/// Like [`accept_loss`], for a caller that has decided which cluster the new one replaces.
+/// Makes this directory's node the only voter of a new cluster that replaces `predecessor`. Without one, the
+/// result is a separate database. [`accept_loss`] describes what is lost, and the errors.
 pub async fn accept_loss_replacing(
     env: &Env,
     dir: &Path,
@@ -277,11 +303,12 @@ pub async fn accept_loss_replacing(
     let before = inspect(env, dir)?;
     let ends = consistent_cut(env, dir, point)?;
     keep_dropped(env, dir, &before, &ends, point).await?;
+
+    // Leave the old cluster before the log changes, so that no old member ever sees a forced log.
     let identity = Identity::open(env, dir)?;
-    // The new cluster ID is neither 0 nor the old ID.
-    let cluster = std::iter::repeat_with(|| env.random.next_u64() | 1).find(|c| *c != before.cluster);
-    let cluster = cluster.expect("the iterator is infinite");
-    let (old, predecessor) = (identity.timeline(), predecessor.unwrap_or_default());
+    let old = identity.timeline();
+    let cluster = new_cluster_id(env, before.cluster);
+    let predecessor = predecessor.unwrap_or_default();
     let term = next_fork_term(env, dir, old.rank().max(old.promised), before.node_id)?;
     // The new timeline has no peers, so a recovered cluster has no standby region (R154).
     identity.move_to_cluster(cluster, predecessor.successor(term), predecessor.keeps_running)?;
@@ -292,27 +319,74 @@ pub async fn accept_loss_replacing(
     if cut.is_some() {
         durable(|done| log.discard_damaged(done)).await?;
     }
-    let behind = |(shard, end): (usize, &ShardCut)| RecoveryPoint { shard, entry: end.kept + 1, command: 1 };
-    let others = ends.shards.iter().enumerate().map(behind);
-    // Truncate at the point itself last, so that a retry after an interruption finds the same cut.
-    for point in others.filter(|end| point.is_none_or(|point| point.shard != end.shard)).chain(point) {
-        point_in_time::roll_back(env, dir, &log, point).await?;
-    }
+    truncate_to_cut(env, dir, &log, &ends, point).await?;
     identity.update_timeline(|new| new.ancestry = old.ancestry_with(terms_of(&log)))?;
-    let me = (before.node_id, identity.incarnation());
-    for shard in (ends.named + 1..shard_count(&log)).map(|number| log.shard_id(number)) {
-        clear_shard(env, dir, &log, shard, me.0).await?;
-    }
-    for shard in (1..=ends.named).map(|number| log.shard_id(number)) {
-        // A shard that was about to be created would wait for its old founders.
-        init_log(&log, shard, only_voter(me.0, &Membership::default(), me.1)?).await?;
-        force_only_voter(env, dir, &log, shard, me, term).await?;
-    }
-    let last = force_only_voter(env, dir, &log, SHARD, me, term).await?;
+
+    let node_id = before.node_id;
+    let me = (node_id, identity.incarnation());
+    let last = force_all_shards(env, dir, &log, ends.named, me, term).await?;
+
     // If the snapshot is unreadable, the next start reports that.
-    identity.continue_after_start(recorded_start(env, dir, &log, me.0).unwrap_or(0))?;
+    identity.continue_after_start(recorded_start(env, dir, &log, node_id).unwrap_or(0))?;
     close_trusted(&log).await?;
-    Ok(NewCluster { cluster, node_id: me.0, last, cut })
+    Ok(NewCluster { cluster, node_id, last, cut })
+}
+
+/// A random cluster ID that is neither 0 nor `old`.
+fn new_cluster_id(env: &Env, old: u64) -> u64 {
+    loop {
+        let cluster = env.random.next_u64() | 1;
+        if cluster != old {
+            return cluster;
+        }
+    }
+}
+
+/// Truncates each log after the last entry that the cut keeps, and the log of `point` at that point.
+async fn truncate_to_cut(
+    env: &Env,
+    dir: &Path,
+    log: &Log,
+    ends: &ConsistentCut,
+    point: Option<RecoveryPoint>,
+) -> io::Result<()> {
+    for (shard, end) in ends.shards.iter().enumerate() {
+        if point.is_none_or(|point| point.shard != shard) {
+            let first_dropped = RecoveryPoint { shard, entry: end.kept + 1, command: 1 };
+            point_in_time::roll_back(env, dir, log, first_dropped).await?;
+        }
+    }
+
+    // Truncate at the point itself last, so that a retry after an interruption finds the same cut.
+    if let Some(point) = point {
+        point_in_time::roll_back(env, dir, log, point).await?;
+    }
+    Ok(())
+}
+
+/// Makes a node the only voter of shard 0 and of the `named` other shards, and empties any further shard.
+/// Returns the term and index of the new entry of shard 0.
+async fn force_all_shards(
+    env: &Env,
+    dir: &Path,
+    log: &Log,
+    named: u32,
+    me: (NodeId, u64),
+    term: u64,
+) -> io::Result<(u64, u64)> {
+    let (id, incarnation) = me;
+    for number in named + 1..shard_count(log) {
+        clear_shard(env, dir, log, log.shard_id(number), id).await?;
+    }
+
+    for number in 1..=named {
+        let shard = log.shard_id(number);
+        // A shard that was about to be created would wait for its old founders.
+        init_log(log, shard, only_voter(id, &Membership::default(), incarnation)?).await?;
+        force_only_voter(env, dir, log, shard, me, term).await?;
+    }
+
+    force_only_voter(env, dir, log, SHARD, me, term).await
 }
 
 /// The last start of a node that its own snapshot and log record, or 0.
@@ -320,11 +394,13 @@ fn recorded_start(env: &Env, dir: &Path, log: &Log, id: NodeId) -> io::Result<u6
     let snapshots = snapshots_of(env, dir, log, SHARD)?;
     let (meta, file) = snapshots.newest()?.unzip();
     let covered = meta.and_then(|meta| meta.last_log_id).map_or(0, |last| last.index);
+
     let runs = start_records::on_disk(&snapshots, file.as_ref(), log, covered)?;
     Ok(runs.get(&id).map_or(0, |(start, _)| *start))
 }
 
-/// The term of a timeline that starts from this directory now. It exceeds `used`.
+/// The term of a timeline that starts from this directory now. It exceeds `used`, and every term that a shard
+/// has seen.
 fn next_fork_term(env: &Env, dir: &Path, mut used: u64, id: NodeId) -> io::Result<u64> {
     let log = point_in_time::open_log_read_only(env, dir)?;
     for shard in (0..shard_count(&log)).map(|number| log.shard_id(number)) {
@@ -342,16 +418,19 @@ async fn keep_dropped(
     ends: &ConsistentCut,
     point: Option<RecoveryPoint>,
 ) -> io::Result<()> {
-    let is_cut =
-        ends.shards.iter().any(|end| end.kept < end.last.1) || ends.shards.len() > ends.named as usize + 1;
-    if point.is_none() && found.damage.is_none() && !is_cut {
+    let truncates_shard = ends.shards.iter().any(ShardCut::drops_entries);
+    let clears_shard = ends.shards.len() > ends.named as usize + 1;
+    let drops_entries = point.is_some() || found.damage.is_some() || truncates_shard || clears_shard;
+    if !drops_entries {
         return Ok(());
     }
+
+    let (_, last_index) = found.last;
     let (log, recovery) = Log::open_read_only(env.disk.clone(), &dir.join("log"), Options::default())
         .map_err(io::Error::other)?;
     let origin = format!(
-        "node {} was recovered after {} starts of its log, at entry {}",
-        found.node_id, recovery.starts, found.last.1
+        "node {} was recovered after {} starts of its log, at entry {last_index}",
+        found.node_id, recovery.starts
     );
     let copy = DroppedData::of(env, dir, origin, 1)?;
     if !copy.copy_files().await? {
@@ -363,8 +442,11 @@ async fn keep_dropped(
         );
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
-    if point.is_none() && ends.shards.is_empty() {
-        History::read(env, dir, &log, &recovery, false)?.save_after(found.last.1, &copy)?;
+
+    // The lost-writes file covers one log. Writes after `point` are dropped on purpose.
+    let is_single_log = ends.shards.is_empty();
+    if point.is_none() && is_single_log {
+        History::read(env, dir, &log, &recovery, false)?.save_after(last_index, &copy)?;
     }
     Ok(())
 }
@@ -379,17 +461,20 @@ async fn force_only_voter(
     term: u64,
 ) -> io::Result<(u64, u64)> {
     let data = ShardData::read(env, dir, log, shard)?.ok_or_else(|| refused(dir, NO_DATA))?;
-    if log.state(shard).last.is_none_or(|(index, _)| index < data.last.1) {
+    let (last_term, last_index) = data.last;
+
+    if log.state(shard).last.is_none_or(|(index, _)| index < last_index) {
         // A snapshot beyond the end of the log replaces the whole log.
-        durable(|done| log.reset(shard, (data.last.1, data.last.0), done)).await?;
+        durable(|done| log.reset(shard, (last_index, last_term), done)).await?;
     }
-    append_only_voter(log, shard, me, &data.membership, (term, data.last.1)).await
+    append_only_voter(log, shard, me, &data.membership, (term, last_index)).await
 }
 
 /// Empties a shard that was created after the recovery point. It can be created again with other founders.
 async fn clear_shard(env: &Env, dir: &Path, log: &Log, shard: ShardId, id: NodeId) -> io::Result<()> {
     let Some(data) = ShardData::read(env, dir, log, shard)? else { return Ok(()) };
     snapshots_of(env, dir, log, shard)?.remove_from(0)?;
+
     // Its last vote may say that this node is the leader.
     durable(|done| log.save_vote(shard, v5::encode(&Vote::new(data.term() + 1, id)), done)).await?;
     durable(|done| log.truncate(shard, 0, done)).await
@@ -406,6 +491,7 @@ pub(crate) async fn append_only_voter(
 ) -> io::Result<(u64, u64)> {
     let index = index + 1;
     let entry = Entry::new(log_id(term, index), EntryPayload::Membership(only_voter(id, old, incarnation)?));
+
     durable(|done| log.save_vote(shard, v5::encode(&Vote::new(term, id)), done)).await?;
     durable(|done| log.append(shard, vec![encode_entry(&entry)], done)).await?;
     Ok((term, index))
@@ -442,6 +528,7 @@ fn refused(dir: &Path, why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, text)
 }
 
+/// The corruption in a log. An invalid tail that a crash explains is none.
 fn damage_of(recovery: &Recovery) -> Option<LogDamage> {
     let damage = recovery.damage.as_ref().filter(|damage| damage.below_durable)?;
     Some(LogDamage { file: damage.file.clone(), offset: damage.offset, reason: damage.reason.clone() })
@@ -452,6 +539,7 @@ struct ShardData {
     vote: Option<Vote>,
     /// Term and index of the last entry.
     last: (u64, u64),
+    /// The last index that the newest snapshot covers.
     snapshot: Option<u64>,
     membership: Membership,
 }
@@ -460,36 +548,50 @@ impl ShardData {
     /// Returns `None` if the shard has neither entries nor a snapshot.
     fn read(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Option<Self>> {
         let vote = log.vote(shard).map(|bytes| decode_vote(&bytes)).transpose()?;
-        let snapshots = snapshot_dir(dir, shard);
-        let has_snapshot = env.disk.list(&snapshots)?.iter().any(|name| name.ends_with(".snap"));
-        let snapshot = if has_snapshot {
-            SnapshotStore::open(env, snapshots, log.clone())?.newest()?.map(|s| s.0)
-        } else {
-            None
-        };
+        let snapshot = newest_snapshot(env, dir, log, shard)?;
         let covered = snapshot.as_ref().and_then(|meta| meta.last_log_id).map(|id| (term_of(&id), id.index));
+
         let state = log.state(shard);
-        if state.purged.is_some_and(|(purged, _)| covered.is_none_or(|(_, index)| index < purged)) {
+        let has_gap = state.purged.is_some_and(|(purged, _)| covered.is_none_or(|(_, index)| index < purged));
+        if has_gap {
             return Err(refused(
                 dir,
                 "there is a gap between its newest snapshot and the start of its log, so the earlier state \
                  is lost. Use the data directory of another node",
             ));
         }
+
+        // A received snapshot may lie beyond the end of the log.
         let in_log = state.last.map(|(index, term)| (term, index));
         let last = in_log.into_iter().chain(covered).max_by_key(|(_, index)| *index);
         let Some(last) = last else { return Ok(None) };
+        let (_, last_index) = last;
+
+        // A membership in the log after the snapshot replaces that of the snapshot.
         let base = snapshot.map(|meta| meta.last_membership.membership().clone()).unwrap_or_default();
-        let from =
-            covered.map_or(0, |(_, index)| index + 1).max(state.purged.map_or(0, |(index, _)| index + 1));
-        let membership = last_membership(log, shard, from, last.1)?.unwrap_or(base);
+        let after_snapshot = covered.map_or(0, |(_, index)| index + 1);
+        let log_start = state.purged.map_or(0, |(index, _)| index + 1);
+        let membership =
+            last_membership(log, shard, after_snapshot.max(log_start), last_index)?.unwrap_or(base);
+
         Ok(Some(Self { vote, last, snapshot: covered.map(|(_, index)| index), membership }))
     }
 
     /// The greatest term that the data directory has seen.
     fn term(&self) -> u64 {
-        self.vote.map_or(0, |vote| vote.leader_id.term).max(self.last.0)
+        let (last_term, _) = self.last;
+        self.vote.map_or(0, |vote| vote.leader_id.term).max(last_term)
     }
+}
+
+/// The metadata of a shard's newest snapshot. Opening the store creates its directory, so this first checks
+/// that a snapshot exists.
+fn newest_snapshot(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Option<SnapshotMeta>> {
+    let snapshots = snapshot_dir(dir, shard);
+    if !env.disk.list(&snapshots)?.iter().any(|name| name.ends_with(".snap")) {
+        return Ok(None);
+    }
+    Ok(SnapshotStore::open(env, snapshots, log.clone())?.newest()?.map(|(meta, _)| meta))
 }
 
 /// The last membership among the entries `from..=to`.
@@ -499,6 +601,7 @@ fn last_membership(log: &Log, shard: ShardId, mut from: u64, to: u64) -> io::Res
         let entries = log.read(shard, from..to + 1, READ_BYTES)?;
         let Some(end) = entries.last().map(|entry| entry.index + 1) else { break };
         from = end;
+
         for record in entries.into_iter().filter(|entry| entry.kind == EntryKind::Membership as u8) {
             if let EntryPayload::Membership(membership) = decode_entry(record)?.payload {
                 found = Some(membership);

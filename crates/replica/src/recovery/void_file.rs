@@ -11,17 +11,18 @@ use quorate_env::{Disk, Op};
 use quorate_keyspace::lost_writes::Commands;
 use quorate_keyspace::regions::RegionId;
 
-use super::rewind::command_file::CommandFile;
+use super::rewind::command_file::{CommandFile, Wrapping};
 use crate::changesets::Changesets;
 use crate::dropped::{lost_writes_name, next_number};
 
 const MARKER: &str = "void-writes-saved";
 
-/// See the module. All methods block.
+/// Writes the lost-writes files of one membership. All methods block.
 pub struct VoidFile<'a> {
     disk: &'a dyn Disk,
     dir: &'a Path,
     membership: String,
+    /// The file that is being written. The first write creates it.
     file: Option<CommandFile<'a>>,
 }
 
@@ -44,11 +45,15 @@ impl<'a> VoidFile<'a> {
     /// # Errors
     /// If the disk fails.
     pub fn add(&mut self, writes: Vec<Commands>) -> io::Result<()> {
-        match &mut self.file {
-            _ if writes.is_empty() => Ok(()),
-            Some(file) => file.add_all(writes, false),
-            none => none.insert(CommandFile::create(self.disk, self.dir)?).add_all(writes, false),
+        if writes.is_empty() {
+            return Ok(());
         }
+
+        let file = match &mut self.file {
+            Some(file) => file,
+            none => none.insert(CommandFile::create(self.disk, self.dir)?),
+        };
+        file.add_all(writes, Wrapping::IfSeveralCommands)
     }
 
     /// Makes the writes so far durable under a name, if there are any. Further writes go to another file.
@@ -58,6 +63,7 @@ impl<'a> VoidFile<'a> {
     /// If the disk fails.
     pub fn close(&mut self, subject: &str, is_complete: bool) -> io::Result<()> {
         let Some(file) = self.file.take() else { return Ok(()) };
+
         let name = lost_writes_name(next_number(&self.disk.list(self.dir)?), is_complete);
         let subject = subject.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
         file.finish(self.dir.join(name.replace(".resp", &format!("{subject}.resp"))))

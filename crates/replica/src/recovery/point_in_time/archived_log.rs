@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::{fmt, io};
 
 use quorate_env::calendar::stamp;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::Keyspace;
 use quorate_log::Entry;
 
@@ -78,19 +78,24 @@ impl ArchivedLog {
     /// If there is a gap before later entries, or the file is damaged or belongs to another history.
     pub(super) fn read(&mut self, next: u64, state: &Keyspace) -> io::Result<VecDeque<Entry>> {
         let archive = self.archive.clone();
+        // The digest identifies the position only if the state has reached it.
         let digest = (state.index() + 1 == next).then(|| state.digest());
         let own = PositionId { digest, batch: self.batch };
 
         let mut foreign = None;
         for name in archive.logs_containing(self.shard, next) {
             let (earlier, entries) = archive.read_log(name, next)?;
+            // A file's name identifies the position before its first entry, which may precede `next`.
             let theirs = PositionId {
                 digest: name.follows.digest.filter(|_| earlier.is_empty()),
                 batch: earlier.iter().rev().find_map(BatchId::of).or(name.follows.batch),
             };
+
             let matches = own.matches(&theirs);
-            let continues = matches.unwrap_or_else(|| self.may_continue(state, name, &earlier, &entries));
-            if !continues && !is_injected(Bug::RestoreJoinsHistories) {
+            let mut continues = matches.unwrap_or_else(|| self.may_continue(state, name, &earlier, &entries));
+            inject!(RestoreJoinsHistories => continues = true);
+            if !continues {
+                // Another node may have shipped the same entries from the right history.
                 foreign.get_or_insert(name);
                 continue;
             }
@@ -100,6 +105,7 @@ impl ArchivedLog {
             }
             self.term = entries.back().map_or(self.term, |entry| entry.term);
             self.batch = entries.iter().rev().find_map(BatchId::of).or(self.batch);
+            debug_assert!(entries.front().is_none_or(|it| it.index == next), "a replay skips no entry");
             return Ok(entries);
         }
 

@@ -64,11 +64,13 @@ pub struct DeletionReport {
 
 /// Counts the keys before each command, and after the last.
 #[derive(Default)]
-struct KeyCounter(Vec<usize>);
+struct KeyCounter {
+    counts: Vec<usize>,
+}
 
 impl Host for KeyCounter {
     fn before(&mut self, _: usize, keyspace: &Keyspace) {
-        self.0.push(keyspace.keys());
+        self.counts.push(keyspace.keys());
     }
 }
 
@@ -83,11 +85,15 @@ impl DeletionReport {
         if self.from == 0 {
             self.from = shards.replays[0].keyspace.index() + 1;
         }
+
         let mut found = DeletionFinder::default();
         let outcome = found.replay(shards);
+
+        // An error ends the replay, but what is still open at that point is counted too.
         shards.resolve_locks(|tid, shard, counts| found.note_participant(tid, shard, counts));
         found.end_merge();
         found.end_drops(|_| true);
+
         self.deletions.append(&mut found.deletions);
         self.deletions.sort_by_key(|deletion| deletion.time_ms);
         self.to = shards.replays[0].keyspace.index();
@@ -99,11 +105,43 @@ impl DeletionReport {
 struct DeletionFinder {
     deletions: Vec<MassDeletion>,
     /// Committed transactions, with the participants whose writes have not been counted yet.
-    open: BTreeMap<TxnId, (MassDeletion, BTreeSet<u64>)>,
+    open: BTreeMap<TxnId, OpenTransaction>,
     /// The merge of active-active regions that is being installed. All its slices count as one command.
     merge: Option<MassDeletion>,
     /// By user and database.
     drops: BTreeMap<(u64, usize), IndexDrop>,
+}
+
+/// A committed transaction that not all participants have applied yet.
+struct OpenTransaction {
+    deletion: MassDeletion,
+    /// The participants whose writes have not been counted yet.
+    left: BTreeSet<u64>,
+}
+
+/// A command that the replay has applied.
+struct Applied<'a> {
+    /// The state of its shard after the whole entry.
+    keyspace: &'a Keyspace,
+    point: RecoveryPoint,
+    /// The number of keys in all shards before it.
+    before: usize,
+    /// The number of keys in all shards after it.
+    after: usize,
+}
+
+impl Applied<'_> {
+    /// The report of this command, with its user and its command line.
+    fn deletion(&self, (user, what): (Option<u64>, String)) -> MassDeletion {
+        MassDeletion {
+            point: self.point,
+            time_ms: self.keyspace.time_ms(),
+            user: user_name(self.keyspace, user),
+            command: shortened(what),
+            before: self.before,
+            after: self.after,
+        }
+    }
 }
 
 /// A running `FT.DROPINDEX DD`. All its deletes count as one command.
@@ -111,21 +149,47 @@ struct IndexDrop {
     deletion: MassDeletion,
     /// The indexes that cover its first key. It ends when one of them is dropped.
     indexes: Vec<Vec<u8>>,
+    /// The log time of its latest delete.
     last_ms: u64,
     /// When the index was dropped. Deletes of that millisecond in other logs may be replayed later.
     dropped_ms: Option<u64>,
+}
+
+impl IndexDrop {
+    /// Starts with the delete of `key`, which is not counted yet.
+    fn begin(applied: &Applied<'_>, user: u64, db: usize, key: &[u8]) -> Self {
+        let all = applied.keyspace.search_indexes();
+        let covering = all.iter().filter(|(of, index)| *of == db && index.covers(key));
+        let indexes = Vec::from_iter(covering.map(|(_, index)| index.name.clone()));
+
+        // The log does not name the index, so it is known only if no other one covers the key.
+        let name = if let [only] = &indexes[..] { &only[..] } else { b"..." };
+        let first = applied.deletion((Some(user), text(&[b"FT.DROPINDEX", name, b"DD"])));
+        Self {
+            deletion: MassDeletion { after: applied.before, ..first },
+            indexes,
+            last_ms: 0,
+            dropped_ms: None,
+        }
+    }
 }
 
 impl DeletionFinder {
     fn replay(&mut self, shards: &mut ClusterReplay) -> io::Result<()> {
         let mut keys: Vec<usize> = shards.states().map(Keyspace::keys).collect();
         while let Some(shard) = shards.next_shard(|_, _| true)? {
-            let (replay, mut count) = (&mut shards.replays[shard], KeyCounter::default());
-            let Some(entry) = replay.next(&mut count)? else { break };
+            let replay = &mut shards.replays[shard];
+            let mut counter = KeyCounter::default();
+            let Some(entry) = replay.next(&mut counter)? else { break };
+
+            // The counter sees one shard, but a report gives the keys of all.
+            let mut counts = counter.counts;
             let elsewhere = keys.iter().sum::<usize>() - keys[shard];
-            keys[shard] = count.0.last().copied().unwrap_or(keys[shard]);
-            count.0.iter_mut().for_each(|count| *count += elsewhere);
-            self.note(&replay.keyspace, shard, &entry, &count.0);
+            keys[shard] = counts.last().copied().unwrap_or(keys[shard]);
+            for count in &mut counts {
+                *count += elsewhere;
+            }
+            self.note(&replay.keyspace, shard, &entry, &counts);
         }
         Ok(())
     }
@@ -134,74 +198,76 @@ impl DeletionFinder {
     fn note(&mut self, keyspace: &Keyspace, shard: usize, entry: &Entry, counts: &[usize]) {
         let Ok((_, mut reader)) = BatchReader::new(&entry.payload) else { return };
         self.end_drops(|drop| keyspace.time_ms() > drop.dropped_ms.unwrap_or(drop.last_ms + DROP_IDLE_MS));
+
         let is_installing = keyspace.regions().is_some_and(Regions::is_installing);
         let elements = std::iter::from_fn(|| reader.next_element().ok().flatten());
-        for ((command, pair), element) in (1..).zip(counts.windows(2)).zip(elements) {
-            let (before, after) = (pair[0], pair[1]);
-            let deletion = |(user, what): (Option<u64>, String)| {
-                let (point, time_ms) =
-                    (RecoveryPoint { shard, entry: entry.index, command }, keyspace.time_ms());
-                MassDeletion {
-                    point,
-                    time_ms,
-                    user: user_name(keyspace, user),
-                    command: shortened(what),
-                    before,
-                    after,
-                }
-            };
-            if let Some((user, db, key)) = deleted_document(&element) {
-                let drop = self.drops.entry((user, db)).or_insert_with(|| {
-                    let covering =
-                        keyspace.search_indexes().iter().filter(|(of, index)| *of == db && index.covers(key));
-                    let indexes = Vec::from_iter(covering.map(|(_, index)| index.name.clone()));
-                    let name = if let [only] = &indexes[..] { &only[..] } else { b"..." };
-                    let first = deletion((Some(user), text(&[b"FT.DROPINDEX", name, b"DD"])));
-                    IndexDrop {
-                        deletion: MassDeletion { after: before, ..first },
-                        indexes,
-                        last_ms: 0,
-                        dropped_ms: None,
-                    }
-                });
-                drop.deletion.add_part([before, after]);
-                drop.last_ms = keyspace.time_ms();
-            }
+        for ((command, &[before, after]), element) in (1..).zip(counts.array_windows()).zip(elements) {
+            let point = RecoveryPoint { shard, entry: entry.index, command };
+            let applied = Applied { keyspace, point, before, after };
+
+            self.note_document(&applied, &element);
             match TxnRecord::of(&element) {
-                Some((tid, TxnRecord::Commit(_, steps, mut parts)))
-                    if keyspace.commit_record(tid).is_some() =>
-                {
-                    parts.retain(|(_, steps)| !steps.is_empty());
-                    parts.insert(0, (shard as u64, steps));
-                    let deletion = deletion(describe_steps(parts.iter().map(|(_, steps)| *steps)));
-                    self.open
-                        .entry(tid)
-                        .or_insert((deletion, parts.iter().map(|(shard, _)| *shard).collect()));
-                    self.note_participant(tid, shard, [0, 0]);
-                }
-                Some((tid, TxnRecord::Order(_, logs))) if keyspace.commit_record(tid).is_some() => {
-                    let deletion = deletion((None, "pipelined commands".to_owned()));
-                    self.open.insert(tid, (deletion, logs.into_iter().collect()));
-                    self.note_participant(tid, shard, [0, 0]);
-                }
-                Some((tid, TxnRecord::ParticipantCommit(..))) => {
-                    self.note_participant(tid, shard, [before, after])
-                }
+                Some((tid, record)) => self.note_txn_record(&applied, tid, record),
                 None if is_of_region(&element) && (is_installing || self.merge.is_some()) => {
-                    self.merge.get_or_insert_with(|| deletion(describe(&element))).after = after;
+                    self.merge.get_or_insert_with(|| applied.deletion(describe(&element))).after = after;
                 }
-                None if is_mass_deletion(before, after) => self.deletions.push(deletion(describe(&element))),
-                _ => {}
+                None if is_mass_deletion(before, after) => {
+                    self.deletions.push(applied.deletion(describe(&element)))
+                }
+                None => {}
             }
         }
+
         if !is_installing {
             self.end_merge();
         }
         if shard == 0 {
-            for ((_, db), drop) in &mut self.drops {
-                if drop.indexes.iter().any(|name| keyspace.search_indexes().resolve(*db, name).is_none()) {
-                    drop.dropped_ms.get_or_insert(keyspace.time_ms());
-                }
+            self.note_dropped_indexes(keyspace);
+        }
+    }
+
+    /// Counts a command towards its `FT.DROPINDEX DD`, if it is a delete of that command.
+    fn note_document(&mut self, applied: &Applied<'_>, element: &Element<'_>) {
+        let Some((user, db, key)) = deleted_document(element) else { return };
+
+        let drop = self.drops.entry((user, db)).or_insert_with(|| IndexDrop::begin(applied, user, db, key));
+        drop.deletion.add_part([applied.before, applied.after]);
+        drop.last_ms = applied.keyspace.time_ms();
+    }
+
+    /// Opens a cross-shard transaction at its commit record, or counts the writes of a participant.
+    fn note_txn_record(&mut self, applied: &Applied<'_>, tid: TxnId, record: TxnRecord<'_>) {
+        let shard = applied.point.shard;
+        let is_committed = || applied.keyspace.commit_record(tid).is_some();
+
+        match record {
+            TxnRecord::Commit(_, steps, mut parts) if is_committed() => {
+                parts.retain(|(_, steps)| !steps.is_empty());
+                parts.insert(0, (shard as u64, steps));
+                let deletion = applied.deletion(describe_steps(parts.iter().map(|(_, steps)| *steps)));
+                let left = parts.iter().map(|(shard, _)| *shard).collect();
+                self.open.entry(tid).or_insert(OpenTransaction { deletion, left });
+                // The deletion already has the counts of this shard.
+                self.note_participant(tid, shard, [0, 0]);
+            }
+            TxnRecord::Order(_, logs) if is_committed() => {
+                let deletion = applied.deletion((None, "pipelined commands".to_owned()));
+                self.open.insert(tid, OpenTransaction { deletion, left: logs.into_iter().collect() });
+                self.note_participant(tid, shard, [0, 0]);
+            }
+            TxnRecord::ParticipantCommit(..) => {
+                self.note_participant(tid, shard, [applied.before, applied.after])
+            }
+            _ => {}
+        }
+    }
+
+    /// Notes which running `FT.DROPINDEX DD` commands have lost one of their indexes in this state of shard
+    /// 0.
+    fn note_dropped_indexes(&mut self, keyspace: &Keyspace) {
+        for ((_, db), drop) in &mut self.drops {
+            if drop.indexes.iter().any(|name| keyspace.search_indexes().resolve(*db, name).is_none()) {
+                drop.dropped_ms.get_or_insert(keyspace.time_ms());
             }
         }
     }
@@ -215,14 +281,16 @@ impl DeletionFinder {
         self.deletions.extend(self.merge.take().filter(|merge| is_mass_deletion(merge.before, merge.after)));
     }
 
+    /// Counts the writes of a participant, and ends the transaction if it is the last one.
     fn note_participant(&mut self, tid: TxnId, shard: usize, [before, after]: [usize; 2]) {
-        let Some((mut deletion, mut left)) = self.open.remove(&tid) else { return };
-        deletion.add_part([before, after]);
-        left.remove(&(shard as u64));
-        if !left.is_empty() {
-            self.open.insert(tid, (deletion, left));
-        } else if is_mass_deletion(deletion.before, deletion.after) {
-            self.deletions.push(deletion);
+        let Some(mut open) = self.open.remove(&tid) else { return };
+        open.deletion.add_part([before, after]);
+        open.left.remove(&(shard as u64));
+
+        if !open.left.is_empty() {
+            self.open.insert(tid, open);
+        } else if is_mass_deletion(open.deletion.before, open.deletion.after) {
+            self.deletions.push(open.deletion);
         }
     }
 }
@@ -254,10 +322,12 @@ fn describe(element: &Element<'_>) -> (Option<u64>, String) {
     }
 }
 
-/// The same for a cross-shard transaction. The log has the writes of each participant, not the command that
-/// the client sent.
+/// The user and the start of the command line of a cross-shard transaction. The log has the writes of each
+/// participant, not the command that the client sent.
 fn describe_steps<'a>(parts: impl Iterator<Item = &'a [u8]>) -> (Option<u64>, String) {
-    let (mut user, mut first, mut names) = (None, None, Vec::new());
+    let mut user = None;
+    let mut first = None;
+    let mut names = Vec::new();
     for step in parts.flat_map(|mut steps| std::iter::from_fn(move || take_step(&mut steps).ok().flatten())) {
         match step.args[..] {
             [b"\0by", number] => user = parse_i64(number).and_then(|number| u64::try_from(number).ok()),
@@ -268,6 +338,7 @@ fn describe_steps<'a>(parts: impl Iterator<Item = &'a [u8]>) -> (Option<u64>, St
             _ => {}
         }
     }
+
     (user, first.filter(|_| names.len() == 1).unwrap_or_else(|| format!("MULTI {}", text(&names))))
 }
 

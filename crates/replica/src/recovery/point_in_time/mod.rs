@@ -9,6 +9,8 @@
 //! | `replay` | replays the log of one shard |
 //! | `archived_log` | reads log files, and refuses those of another history |
 //! | `shards` | replays all shards together, keeping cross-shard transactions atomic |
+//! | `dependencies` | decides which entry of a transaction waits for which |
+//! | `merge` | resolves the remaining transactions, and merges the shards |
 //! | `outline` | finds the same point with one log in memory at a time |
 //! | `spread` | picks each shard from the data directories of a spread cluster |
 //! | `deletions` | finds mass deletions |
@@ -16,6 +18,8 @@
 
 mod archived_log;
 pub mod deletions;
+mod dependencies;
+pub(super) mod merge;
 mod outline;
 mod replay;
 pub(crate) mod shards;
@@ -32,7 +36,7 @@ use quorate_env::calendar::{stamp, utc};
 use quorate_env::{Completion, Env};
 use quorate_keyspace::Keyspace;
 use quorate_keyspace::batch::BatchReader;
-use quorate_log::{Entry, Log, Options};
+use quorate_log::{Entry, Log, Options, ShardId};
 
 use super::data_directory::{shard_count, snapshots_of};
 use crate::backup;
@@ -107,9 +111,9 @@ fn refused<T>(why: String) -> io::Result<T> {
 
 /// Opens the log of a stopped node read-only.
 pub(crate) fn open_log_read_only(env: &Env, dir: &Path) -> io::Result<Log> {
-    Ok(Log::open_read_only(env.disk.clone(), &dir.join("log"), Options::default())
-        .map_err(io::Error::other)?
-        .0)
+    let (log, _) = Log::open_read_only(env.disk.clone(), &dir.join("log"), Options::default())
+        .map_err(io::Error::other)?;
+    Ok(log)
 }
 
 /// Why the log of a stopped node is known to be incomplete, if it is (R193). Blocks, and changes nothing.
@@ -117,6 +121,7 @@ pub fn log_damage(env: &Env, dir: &Path) -> io::Result<Option<String>> {
     let dir = dir.join("log");
     let (_, found) =
         Log::open_read_only(env.disk.clone(), &dir, Options::default()).map_err(io::Error::other)?;
+
     let what = match found.corruption() {
         Some(damage) => return Ok(Some(format!("the log is damaged, and is read only up to {damage}"))),
         None if found.fresh => "is missing",
@@ -131,11 +136,13 @@ pub fn find_mass_deletions(env: &Env, from: RecoverySource) -> io::Result<Deleti
     let mut past = DeletionReport::default();
     match from {
         RecoverySource::Node(dir) => {
-            past.search(&mut ClusterReplay::of_dir(env, &dir, &open_log_read_only(env, &dir)?, None)?)?
+            let log = open_log_read_only(env, &dir)?;
+            past.search(&mut ClusterReplay::of_dir(env, &dir, &log, None)?)?;
         }
         RecoverySource::Nodes(copies) => past.search(&mut copies.replay(env, None)?)?,
         RecoverySource::Backups(archive) => {
-            past.gaps = verify::replay_all(&Rc::new(archive), |_, shards| past.search(shards))?.1
+            let (_, gaps) = verify::replay_all(&Rc::new(archive), |_, shards| past.search(shards))?;
+            past.gaps = gaps;
         }
         RecoverySource::File(path) => return Err(renamed_backup_error(&path)),
     }
@@ -157,7 +164,8 @@ pub fn state_at_with_notes(
     replay_source(env, from, moment, note, None)?.merge()
 }
 
-/// Like [`state_at_with_notes`], with one log in memory at a time. `take_keys` removes the keys of each log.
+/// Rebuilds the state at `moment` with one log in memory at a time, and passes remarks for the operator to
+/// `note`. `take_keys` removes the keys of each log.
 pub fn state_by_log(
     env: &Env,
     from: RecoverySource,
@@ -169,6 +177,7 @@ pub fn state_by_log(
     replay_source(env, from, moment, note, Some((moment, new_file)))?.merge_with(moment, take_keys)
 }
 
+/// Replays the shards of a source up to `moment`. Fails if the result may have only part of a transaction.
 fn replay_source(
     env: &Env,
     from: RecoverySource,
@@ -197,16 +206,10 @@ fn replay_source(
         ),
         RecoverySource::Backups(archive) => replay_archive(&Rc::new(archive), moment, note, outlining),
         RecoverySource::File(path) if moment == RecoveryTarget::Newest => {
-            let (env, base_count) = (env.clone(), backup::count_bases(env, &path)?);
-            reach(
-                ClusterReplay::of_backup(
-                    base_count,
-                    move |shard| backup::load_base(&env, &path, shard),
-                    None,
-                    outlining,
-                )?,
-                moment,
-            )
+            let base_count = backup::count_bases(env, &path)?;
+            let env = env.clone();
+            let load = move |shard| backup::load_base(&env, &path, shard);
+            reach(ClusterReplay::of_backup(base_count, load, None, outlining)?, moment)
         }
         RecoverySource::File(path) => Err(renamed_backup_error(&path)),
     }
@@ -243,6 +246,7 @@ fn replay_dir_with(
     reach(ClusterReplay::of_dir(env, dir, log, outlining)?, moment)
 }
 
+/// Replays from the newest base backup that precedes `moment` and can be read.
 fn replay_archive(
     archive: &Rc<Archive>,
     moment: RecoveryTarget,
@@ -257,14 +261,11 @@ fn replay_archive(
     let backups = archive.backups(precedes);
     // The latest state of a selected base backup needs no log.
     let logs = (!archive.is_single_backup() || moment != RecoveryTarget::Newest).then_some(archive);
-    let (mut why_not, mut unreadable) = (String::new(), None);
+
+    let mut why_not = String::new();
+    let mut unreadable = None;
     for name in &backups {
-        let (files, file) = (archive.clone(), name.clone());
-        let load = move |shard| files.read_base(&file, |env, path| backup::load_base(env, path, shard));
-        let base_count = archive.read_base(name, backup::count_bases);
-        let mut shards = match base_count
-            .and_then(|base_count| ClusterReplay::of_backup(base_count, load, logs.cloned(), outlining))
-        {
+        let mut shards = match open_backup(archive, name, logs, outlining) {
             Ok(shards) => shards,
             // An older base backup plus the log may lead to the same state.
             Err(error) => {
@@ -273,15 +274,20 @@ fn replay_archive(
             }
         };
         let base_ms = shards.time_ms();
-        let way = shards.replay_to(moment);
+        let outcome = shards.replay_to(moment);
+
+        // The older backup must reach all that the unreadable one has. Otherwise writes would be lost
+        // silently.
         if let Some((skipped, error)) = unreadable.take() {
             let reached: Vec<u64> = shards.states().map(Keyspace::index).collect();
-            if !matches!(way, Ok(ReplayOutcome::Reached)) || !archive.is_within(skipped, &reached) {
+            let is_reached = matches!(outcome, Ok(ReplayOutcome::Reached));
+            if !is_reached || !archive.is_within(skipped, &reached) {
                 return Err(error);
             }
             note(format!("{error}. The older base backup {name} and the log are used instead"));
         }
-        match way {
+
+        match outcome {
             Ok(ReplayOutcome::Reached) => {
                 if matches!(moment, RecoveryTarget::Time(_)) && shards.next_shard(|_, _| true)?.is_none() {
                     note(format!(
@@ -294,22 +300,42 @@ fn replay_archive(
             // Clocks differ, so a backup may be later than its name suggests.
             Ok(ReplayOutcome::TooLate(why)) => why_not = why,
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Err(error),
-            Err(error) => {
-                let before = match shards.time_ms() {
-                    ms if ms > base_ms => format!("--time '{}'", utc(ms - 1)),
-                    _ => format!("the file {name} alone"),
-                };
-                return Err(io::Error::new(
-                    error.kind(),
-                    format!("{error}. The latest state before that is restored by {before}"),
-                ));
-            }
+            Err(error) => return Err(with_alternative(&error, name, base_ms, shards.time_ms())),
         }
     }
+
     if let Some(advice) = archive.describe_daily_backup(precedes) {
         why_not = format!("{why_not}. {advice}");
     }
-    unreadable.map_or_else(|| refused(why_not), |(_, error)| Err(error))
+    match unreadable {
+        Some((_, error)) => Err(error),
+        None => refused(why_not),
+    }
+}
+
+/// Starts a replay with a base backup of `archive`. It continues with the log of `logs`, if that is given.
+fn open_backup(
+    archive: &Rc<Archive>,
+    name: &Name,
+    logs: Option<&Rc<Archive>>,
+    outlining: Outlining<'_>,
+) -> io::Result<ClusterReplay> {
+    let base_count = archive.read_base(name, backup::count_bases)?;
+
+    let files = archive.clone();
+    let file = name.clone();
+    let load = move |shard| files.read_base(&file, |env, path| backup::load_base(env, path, shard));
+    ClusterReplay::of_backup(base_count, load, logs.cloned(), outlining)
+}
+
+/// Adds to the error of a replay from the backup `name` how to restore the latest state before the error.
+fn with_alternative(error: &io::Error, name: &Name, base_ms: u64, reached_ms: u64) -> io::Error {
+    let before = if reached_ms > base_ms {
+        format!("--time '{}'", utc(reached_ms - 1))
+    } else {
+        format!("the file {name} alone")
+    };
+    io::Error::new(error.kind(), format!("{error}. The latest state before that is restored by {before}"))
 }
 
 /// Checks that the data directory can be rolled back to `point`, or already was by an interrupted attempt.
@@ -318,31 +344,48 @@ pub(crate) fn check_rollback(env: &Env, dir: &Path, log: &Log, point: RecoveryPo
         return refused(format!("this data directory has no shard {}", point.shard));
     }
     let shard = log.shard_id(point.shard as u32);
-    // An earlier state would lack the keys of the closed logs.
+
     if point.shard == 0 && log.generation() > 0 {
-        let earliest = Replay::of_log(env, dir, log, shard)?.keyspace().index() + 1;
-        if point.entry < earliest {
-            return refused(format!(
-                "this data directory cannot be rolled back to before entry {}: its history begins at entry \
-                 {earliest}. Use a backup",
-                point.entry
-            ));
-        }
+        check_after_close(env, dir, log, shard, point.entry)?;
     }
+    check_log_reaches(env, dir, log, shard, point.entry)?;
+    check_command_exists(log, shard, point)
+}
+
+/// Refuses an entry from before log 0 has closed the other logs. Such a state would lack their keys.
+fn check_after_close(env: &Env, dir: &Path, log: &Log, shard: ShardId, entry: u64) -> io::Result<()> {
+    let earliest = Replay::of_log(env, dir, log, shard)?.keyspace().index() + 1;
+    if entry >= earliest {
+        return Ok(());
+    }
+    refused(format!(
+        "this data directory cannot be rolled back to before entry {entry}: its history begins at entry \
+         {earliest}. Use a backup"
+    ))
+}
+
+/// Checks that a snapshot, or the empty state, and the log lead to the state just before an entry.
+fn check_log_reaches(env: &Env, dir: &Path, log: &Log, shard: ShardId, entry: u64) -> io::Result<()> {
     let state = log.state(shard);
-    let (purged, last) =
-        (state.purged.map_or(0, |(index, _)| index), state.last.map_or(0, |(index, _)| index));
+    let purged = state.purged.map_or(0, |(index, _)| index);
+    let last = state.last.map_or(0, |(index, _)| index);
+
     let bases = snapshots_of(env, dir, log, shard)?.all()?;
     let mut covered = bases.iter().filter_map(|(meta, _)| meta.last_log_id.map(|id| id.index));
-    let reaches = purged == 0 || covered.any(|index| index >= purged && index < point.entry);
-    if !reaches || point.entry <= purged || point.entry > last + 1 {
-        return refused(format!(
-            "this data directory cannot be rolled back to before entry {}: its log has the entries {} to \
-             {last}, and an earlier snapshot is needed. The logs of other nodes may reach further back",
-            point.entry,
-            purged + 1
-        ));
+    let has_base = purged == 0 || covered.any(|index| index >= purged && index < entry);
+    let is_in_log = entry > purged && entry <= last + 1;
+    if has_base && is_in_log {
+        return Ok(());
     }
+    refused(format!(
+        "this data directory cannot be rolled back to before entry {entry}: its log has the entries {} to \
+         {last}, and an earlier snapshot is needed. The logs of other nodes may reach further back",
+        purged + 1
+    ))
+}
+
+/// Checks that the entry of `point` has its command. Command 1 is the start of any entry.
+fn check_command_exists(log: &Log, shard: ShardId, point: RecoveryPoint) -> io::Result<()> {
     let entries = log.read(shard, point.entry..point.entry + 1, READ_BYTES)?;
     let batch = entries.first().filter(|entry| entry.kind == EntryKind::Batch as u8);
     if point.command == 1
@@ -353,8 +396,8 @@ pub(crate) fn check_rollback(env: &Env, dir: &Path, log: &Log, point: RecoveryPo
     refused(format!("entry {} has no command {}", point.entry, point.command))
 }
 
-/// Like [`check_rollback`], for a node that is to start on the result. It needs a snapshot even if only entry
-/// 0 is purged.
+/// Checks that the data directory can be rolled back to `point`, and that a node can start on the result. A
+/// start needs a snapshot even if only entry 0 is purged.
 pub(crate) fn check_start_after_rollback(
     env: &Env,
     dir: &Path,
@@ -394,8 +437,11 @@ pub(crate) async fn roll_back(env: &Env, dir: &Path, log: &Log, point: RecoveryP
         return Ok(());
     };
     let end = if point.command > 1 { command_offset(&entry.payload, point.command) } else { None };
+
+    // The snapshots go first, because one beyond the end of the log would bring the dropped entries back.
     snapshots.remove_from(point.entry)?;
     durable(|done: Completion| log.truncate(shard, point.entry, done)).await?;
+
     if let Some(end) = end {
         // Keep the earlier commands of the same entry, which were acknowledged too.
         let entry = Entry { payload: entry.payload.slice(..end), ..entry };

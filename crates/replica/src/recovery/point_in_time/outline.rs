@@ -40,19 +40,41 @@ impl OutlineFile {
     /// The next entry, or none at the end.
     pub(super) fn read(&mut self) -> io::Result<VecDeque<Entry>> {
         if self.file.fill_buf()?.is_empty() {
-            return self
-                .error
-                .as_ref()
-                .map_or(Ok(VecDeque::new()), |error| Err(io::Error::new(error.kind(), error.to_string())));
+            return match &self.error {
+                Some(error) => Err(io::Error::new(error.kind(), error.to_string())),
+                None => Ok(VecDeque::new()),
+            };
         }
+
         let mut header = [0; HEADER_BYTES];
         self.file.read_exact(&mut header)?;
         let mut header = &header[..];
-        let (index, term, kind) = (header.get_u64_le(), header.get_u64_le(), header.get_u8());
+        let index = header.get_u64_le();
+        let term = header.get_u64_le();
+        let kind = header.get_u8();
+
         let mut payload = vec![0; header.get_u32_le() as usize];
         self.file.read_exact(&mut payload)?;
         Ok([Entry { index, term, kind, payload: payload.into() }].into())
     }
+}
+
+/// Appends an entry to the file of an outline.
+fn write_entry(out: &mut impl Write, entry: &Entry) -> io::Result<()> {
+    let mut header = Vec::with_capacity(HEADER_BYTES);
+    header.put_u64_le(entry.index);
+    header.put_u64_le(entry.term);
+    header.put_u8(entry.kind);
+    header.put_u32_le(entry.payload.len() as u32);
+
+    out.write_all(&header)?;
+    out.write_all(&entry.payload)
+}
+
+/// Whether an entry is so much later than a target time that the recovery needs nothing after it.
+fn is_beyond_margin(entry: &Entry, target: RecoveryTarget) -> bool {
+    let RecoveryTarget::Time(ms) = target else { return false };
+    time_of(entry) > Some(ms.saturating_add(MARGIN_MS))
 }
 
 impl Replay {
@@ -65,21 +87,21 @@ impl Replay {
     ) -> io::Result<Self> {
         let base =
             Base { keyspace: self.keyspace.outline(shard), horizon: self.horizon, tail: VecDeque::new() };
-        let (mut out, mut error) = (BufWriter::new(file), None);
-        while let Some(entry) =
-            self.next_outlined(shard, target).unwrap_or_else(|failure| error.replace(failure).and(None))
-        {
-            let mut header = Vec::with_capacity(HEADER_BYTES);
-            header.put_u64_le(entry.index);
-            header.put_u64_le(entry.term);
-            header.put_u8(entry.kind);
-            header.put_u32_le(entry.payload.len() as u32);
-            out.write_all(&header).and_then(|()| out.write_all(&entry.payload))?;
-            if matches!(target, RecoveryTarget::Time(ms) if time_of(&entry) > Some(ms.saturating_add(MARGIN_MS)))
-            {
-                break;
+
+        let mut out = BufWriter::new(file);
+        let error = loop {
+            let entry = match self.next_outlined(shard, target) {
+                Ok(Some(entry)) => entry,
+                Ok(None) => break None,
+                // The target may precede the error, so only a read beyond these entries reports it.
+                Err(error) => break Some(error),
+            };
+            write_entry(&mut out, &entry)?;
+            if is_beyond_margin(&entry, target) {
+                break None;
             }
-        }
+        };
+
         let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.rewind()?;
         Ok(Self::from_base(base, Source::Outline(OutlineFile { file: BufReader::new(file), error })))
@@ -92,10 +114,16 @@ impl Replay {
             self.keyspace.apply_blank(entry.index, entry.term);
             return Ok(Some(entry));
         }
-        let is_split = matches!(target, RecoveryTarget::Before(point) if (point.shard, point.entry) == (shard, entry.index));
-        match self.keyspace.apply_and_outline(entry.index, entry.term, &entry.payload, is_split) {
-            (applied, _) if applied.outcome == Outcome::Unsupported => Err(too_new(&entry)),
-            (_, payload) => Ok(Some(Entry { payload: payload.into(), ..entry })),
+
+        let is_split = match target {
+            RecoveryTarget::Before(point) => point.shard == shard && point.entry == entry.index,
+            RecoveryTarget::Newest | RecoveryTarget::Time(_) => false,
+        };
+        let (applied, payload) =
+            self.keyspace.apply_and_outline(entry.index, entry.term, &entry.payload, is_split);
+        if applied.outcome == Outcome::Unsupported {
+            return Err(too_new(&entry));
         }
+        Ok(Some(Entry { payload: payload.into(), ..entry }))
     }
 }

@@ -7,11 +7,11 @@ use std::path::Path;
 use quorate_env::Env;
 use quorate_keyspace::batch::parse_header;
 use quorate_keyspace::{DATABASES_DEFAULT, Host, Keyspace, NoHost, Outcome};
-use quorate_log::{Entry, Log, Options, ShardId};
+use quorate_log::{Entry, Log, ShardId};
 
 use super::archived_log::ArchivedLog;
 use super::outline::OutlineFile;
-use super::{READ_BYTES, RecoveryPoint, command_offset};
+use super::{READ_BYTES, RecoveryPoint, command_offset, open_log_read_only};
 use crate::backup::Base;
 use crate::codec::EntryKind;
 use crate::raft::discards::covered_barrier;
@@ -52,13 +52,41 @@ pub(super) fn time_of(entry: &Entry) -> Option<u64> {
         .map(|head| head.time_ms)
 }
 
+/// The oldest state from which a shard's log continues.
+fn oldest_state(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Keyspace> {
+    let state = log.state(shard);
+    let is_alone = shard_count(log) == 1;
+    let empty = Keyspace::new(DATABASES_DEFAULT);
+    let all = snapshot_files(env, dir, shard)?;
+
+    // The node may not have purged an entry with a discarded request yet. Only a snapshot has the state after
+    // it.
+    let barrier = covered_barrier(env, &snapshot_dir(dir, shard), all.iter().map(|((index, _), _)| *index))?;
+    let start = state.purged.map(|(purged, _)| purged).max(barrier);
+    if start.is_none() && is_alone {
+        return Ok(empty);
+    }
+
+    // A snapshot beyond the end of the log replaces the whole log, and the other shards may depend on it.
+    let snapshots = snapshots_of(env, dir, log, shard)?;
+    let all = all.iter().map(|((index, _), file)| (*index, file));
+    let beyond =
+        all.clone().rfind(|(index, _)| !is_alone && state.last.is_none_or(|(last, _)| *index > last));
+    let usable = all.filter(|(index, _)| beyond.is_none() && start.is_some_and(|start| *index >= start));
+
+    let mut loaded = beyond.into_iter().chain(usable).map(|(_, file)| load(snapshots.reader(file)?));
+    let Some(oldest) = loaded.next() else { return Ok(empty) };
+    // A running node verifies only its newest snapshot, so an older one may have been damaged for long.
+    oldest.or_else(|error| loaded.find_map(Result::ok).ok_or(error))
+}
+
 /// Replays a shard's log in memory. Blocks, and changes nothing on disk.
 pub struct Replay {
     source: Source,
     pub(super) keyspace: Keyspace,
     /// The time of the initial state.
     pub(super) base_ms: u64,
-    /// See [`Base::horizon`].
+    /// No snapshot of another shard depends on entries after this index.
     pub(super) horizon: u64,
     /// Entries that have been read but not applied.
     ahead: VecDeque<Entry>,
@@ -69,37 +97,13 @@ pub struct Replay {
 impl Replay {
     /// Starts with the oldest state from which the log of shard 0 continues.
     pub fn open(env: &Env, dir: &Path) -> io::Result<Self> {
-        let (log, _) = Log::open_read_only(env.disk.clone(), &dir.join("log"), Options::default())
-            .map_err(io::Error::other)?;
-        Self::of_log(env, dir, &log, ShardId(0))
+        Self::of_log(env, dir, &open_log_read_only(env, dir)?, ShardId(0))
     }
 
-    /// Like `open`, for any shard.
+    /// Starts with the oldest state from which the log of a shard continues.
     pub(super) fn of_log(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Self> {
-        let (state, is_alone) = (log.state(shard), shard_count(log) == 1);
-        let mut keyspace = Keyspace::new(DATABASES_DEFAULT);
-        let all = snapshot_files(env, dir, shard)?;
-
-        // The node may not have purged an entry with a discarded request yet. Only a snapshot has the state
-        // after it.
-        let barrier = covered_barrier(env, &snapshot_dir(dir, shard), all.iter().map(|(last, _)| last.0))?;
-        let start = state.purged.map(|(purged, _)| purged).max(barrier);
-        if start.is_some() || !is_alone {
-            let snapshots = snapshots_of(env, dir, log, shard)?;
-            let all = all.iter().map(|((index, _), file)| (*index, file));
-            // A snapshot beyond the end of the log replaces the whole log, and the other shards may depend on
-            // it.
-            let beyond =
-                all.clone().rfind(|(index, _)| !is_alone && state.last.is_none_or(|(last, _)| *index > last));
-            let usable =
-                all.filter(|(index, _)| beyond.is_none() && start.is_some_and(|start| *index >= start));
-            let mut loaded = beyond.into_iter().chain(usable).map(|(_, file)| load(snapshots.reader(file)?));
-            if let Some(oldest) = loaded.next() {
-                // A running node verifies only its newest snapshot, so an older one may have been damaged for
-                // long.
-                keyspace = oldest.or_else(|error| loaded.find_map(Result::ok).ok_or(error))?;
-            }
-        }
+        let keyspace = oldest_state(env, dir, log, shard)?;
+        // A data directory records no horizon, so the other snapshots may depend on any entry.
         let base = Base { keyspace, horizon: u64::MAX, tail: VecDeque::new() };
         let replay = Self::from_base(base, Source::Log(log.clone(), shard));
         if shard == ShardId(0) { replay.skip_to_generation(log.generation()) } else { Ok(replay) }
@@ -129,6 +133,7 @@ impl Replay {
         if let Source::Archive(log) = &mut self.source {
             log.confirm(&self.keyspace)?;
         }
+
         while self.ahead.len() <= skipped && !self.has_ended {
             let last = self.ahead.back().map_or(self.keyspace.index(), |entry| entry.index);
             let more = self.source.read(last + 1, &self.keyspace)?;
@@ -165,9 +170,11 @@ impl Replay {
         let Some(entry) = self.take_next()? else { return Ok(None) };
         if entry.kind != EntryKind::Batch as u8 {
             self.keyspace.apply_blank(entry.index, entry.term);
-        } else if self.keyspace.apply(entry.index, entry.term, &entry.payload, host).outcome
-            == Outcome::Unsupported
-        {
+            return Ok(Some(entry));
+        }
+
+        let outcome = self.keyspace.apply(entry.index, entry.term, &entry.payload, host).outcome;
+        if outcome == Outcome::Unsupported {
             return Err(too_new(&entry));
         }
         Ok(Some(entry))
@@ -185,6 +192,7 @@ impl Replay {
     }
 }
 
+/// The error for an entry that this release cannot apply.
 pub(super) fn too_new(entry: &Entry) -> io::Error {
     let text = format!("entry {} was written by a newer version of quorate: use that version", entry.index);
     io::Error::new(io::ErrorKind::Unsupported, text)

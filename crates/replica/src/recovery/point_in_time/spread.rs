@@ -49,11 +49,14 @@ pub struct MergedCopies {
     pub lost: Vec<(usize, String)>,
 }
 
-/// The last entry of a shard, if the directory has the shard's data.
+/// The term and the index of a shard's last entry, if the directory has the shard's data.
 fn last_entry(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Option<(u64, u64)>> {
-    let (snapshots, state) = (snapshots_of(env, dir, log, shard)?, log.state(shard));
+    let snapshots = snapshots_of(env, dir, log, shard)?;
+    let state = log.state(shard);
     let mut last = state.last.map(|(index, term)| (term, index));
+
     if let Some((meta, file)) = snapshots.newest()? {
+        // A node that does not host the shard has a snapshot without data.
         if file.bytes <= METADATA_BYTES_MAX && load_as(snapshots.reader(&file)?, None)?.is_metadata_only() {
             return Ok(None);
         }
@@ -68,12 +71,17 @@ fn have_other_histories(shard: ShardId, one: &StoredCopy, other: &StoredCopy) ->
     let batch = |copy: &StoredCopy, index: u64| {
         BatchId::of(copy.log.read(shard, index..index + 1, READ_BYTES).ok()?.first()?)
     };
-    for index in (1..=one.last.1.min(other.last.1)).rev().take(COMPARED_ENTRIES_MAX) {
-        let Some(terms) = one.log.term_of(shard, index).zip(other.log.term_of(shard, index)) else { break };
-        if terms.0 == terms.1
-            && let Some(batches) = batch(one, index).zip(batch(other, index))
+    let (_, one_last) = one.last;
+    let (_, other_last) = other.last;
+
+    // The newest batch with the same term in both decides.
+    for index in (1..=one_last.min(other_last)).rev().take(COMPARED_ENTRIES_MAX) {
+        let terms = one.log.term_of(shard, index).zip(other.log.term_of(shard, index));
+        let Some((one_term, other_term)) = terms else { break };
+        if one_term == other_term
+            && let Some((one_batch, other_batch)) = batch(one, index).zip(batch(other, index))
         {
-            return batches.0 != batches.1;
+            return one_batch != other_batch;
         }
     }
     false
@@ -95,27 +103,34 @@ fn check_one_history(shard: ShardId, copies: &[StoredCopy]) -> io::Result<()> {
     Ok(())
 }
 
+/// Opens the log of each directory that is not a witness's. Fails unless all belong to one cluster.
+fn open_logs<'a>(env: &Env, dirs: &'a [PathBuf]) -> io::Result<Vec<(&'a PathBuf, Log)>> {
+    let mut cluster = None;
+    let mut logs = Vec::new();
+    for dir in dirs {
+        let Some(identity) = Identity::stored_in(env, dir)?.filter(|identity| !identity.witness) else {
+            continue;
+        };
+        if *cluster.get_or_insert(identity.cluster) != identity.cluster {
+            return refused(format!(
+                "{} belongs to another cluster than the directories before it",
+                dir.display()
+            ));
+        }
+        logs.push((dir, open_log_read_only(env, dir)?));
+    }
+    Ok(logs)
+}
+
 impl StoredCopies {
     /// Inspects the locked data directories of stopped nodes. Those of witnesses are skipped. Blocks, and
     /// changes nothing.
     pub fn find(env: &Env, dirs: &[PathBuf]) -> io::Result<Self> {
-        let (mut shards, mut cluster) = (Vec::<Vec<StoredCopy>>::new(), None);
-        let mut logs = Vec::new();
-        for dir in dirs {
-            let Some(identity) = Identity::stored_in(env, dir)?.filter(|identity| !identity.witness) else {
-                continue;
-            };
-            if *cluster.get_or_insert(identity.cluster) != identity.cluster {
-                return refused(format!(
-                    "{} belongs to another cluster than the directories before it",
-                    dir.display()
-                ));
-            }
-            logs.push((dir, open_log_read_only(env, dir)?));
-        }
+        let logs = open_logs(env, dirs)?;
 
         // A node that has missed a close has copies of logs that no longer exist.
         let generation = logs.iter().map(|(_, log)| log.generation()).max().unwrap_or(0);
+        let mut shards = Vec::<Vec<StoredCopy>>::new();
         for (dir, log) in &logs {
             let count = if log.generation() == generation { shard_count(log) } else { 1 };
             shards.resize_with(shards.len().max(count as usize), Vec::new);
@@ -124,10 +139,13 @@ impl StoredCopies {
                 shards[shard as usize].extend(last_entry(env, dir, log, log.shard_id(shard))?.map(copy));
             }
         }
+
         for (shard, copies) in (0..).zip(&shards) {
             check_one_history(ShardId::new(generation, shard), copies)?;
         }
-        shards.iter_mut().for_each(|copies| copies.sort_by_key(|copy| std::cmp::Reverse(copy.last)));
+        for copies in &mut shards {
+            copies.sort_by_key(|copy| std::cmp::Reverse(copy.last));
+        }
         Ok(Self(shards))
     }
 
@@ -143,11 +161,14 @@ impl StoredCopies {
         }
     }
 
+    /// Starts the replays. A shard without a copy gets an empty one, and counts as lost.
     fn replay_survivors(&self, env: &Env, outlining: Outlining<'_>) -> io::Result<ClusterReplay> {
         if self.0.first().is_none_or(Vec::is_empty) {
             return refused("none of the directories has data of shard 0".to_owned());
         }
-        let (env, copies) = (env.clone(), self.0.clone());
+
+        let env = env.clone();
+        let copies = self.0.clone();
         let generation = copies.iter().flatten().map(|copy| copy.log.generation()).max().unwrap_or(0);
         let open = move |shard: usize| match copies[shard].first() {
             Some(StoredCopy { dir, log, .. }) if shard == 0 => {
@@ -156,6 +177,7 @@ impl StoredCopies {
             Some(StoredCopy { dir, log, .. }) => Replay::of_log(&env, dir, log, log.shard_id(shard as u32)),
             None => Ok(Replay::from_base(Base::of(Keyspace::new(1)), Source::Ended)),
         };
+
         let mut shards = ClusterReplay::open(self.0.len(), self.0.len(), Rc::new(open), outlining)?;
         shards.lost =
             (0..).zip(&self.0).filter(|(_, copies)| copies.is_empty()).map(|(shard, _)| shard).collect();
@@ -168,6 +190,7 @@ impl StoredCopies {
         let kept = shards.states().map(Keyspace::index).collect();
         let mut partial: BTreeSet<_> =
             shards.partial_transactions().into_iter().map(|(tid, _)| tid).collect();
+
         // These transactions are aborted, although other participants may have committed them.
         let mut in_doubt = BTreeSet::new();
         for (shard, state) in shards.states().enumerate() {
@@ -176,10 +199,16 @@ impl StoredCopies {
                 in_doubt.insert(shard);
             }
         }
+
         shards.resolve_locks(|_, _, _| {});
+
+        // An aborted transaction may have been a slot migration, so those shards adopt the newest slot map.
         let newest = shards.states().filter_map(Keyspace::slot_map).max_by_key(|slot_map| slot_map.epoch());
         let slot_map = newest.cloned().unwrap_or_default();
-        in_doubt.into_iter().for_each(|shard| shards.replays[shard].keyspace.adopt_slot_map(&slot_map));
+        for shard in in_doubt {
+            shards.replays[shard].keyspace.adopt_slot_map(&slot_map);
+        }
+
         let mut lost = Vec::new();
         for shard in shards.lost.iter().map(|shard| *shard as usize) {
             shards.replays[shard].keyspace = shards.replays[0].keyspace.empty_shard(shard, &slot_map);

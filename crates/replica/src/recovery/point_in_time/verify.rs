@@ -41,61 +41,98 @@ pub(super) fn replay_all(
     archive: &Rc<Archive>,
     mut replay: impl FnMut(&Name, &mut ClusterReplay) -> io::Result<()>,
 ) -> io::Result<(ClusterReplay, Vec<Gap>)> {
-    let (mut gaps, mut open, mut last) = (Vec::new(), None::<Gap>, None::<ClusterReplay>);
-    let mut reached = Vec::new();
-    let mut contradicting = None::<Name>;
     let backups = archive.backups(|_| true);
+    let mut progress = Progress::default();
     for name in backups.iter().rev() {
-        if archive.is_within(name, &reached) || Some(name) < contradicting.as_ref() {
-            continue;
+        let Some(mut shards) = progress.start_at(archive, name) else { continue };
+        progress.close_gap(archive, name, &shards);
+
+        let outcome = replay(name, &mut shards).and_then(|()| shards.check_new_shards());
+        progress.reached = shards.states().map(Keyspace::index).collect();
+        if let Err(error) = outcome {
+            progress.open_gap(&error, shards.time_ms(), &backups);
         }
-        let mut shards = match archive.bases(name) {
-            Ok(bases)
-                if bases
-                    .iter()
-                    .enumerate()
-                    .all(|(n, base)| reached.get(n) >= Some(&base.keyspace.index())) =>
-            {
-                continue;
-            }
-            Ok(bases) => ClusterReplay::from_bases(bases, Some(archive)),
+        progress.last = Some(shards);
+    }
+
+    let Progress { gaps, open, last, .. } = progress;
+    match last {
+        Some(shards) => Ok((shards, gaps.into_iter().chain(open).collect())),
+        None => Err(io::Error::new(io::ErrorKind::InvalidData, open.map(|gap| gap.why).unwrap_or_default())),
+    }
+}
+
+/// How far the replays of a backup location have come.
+#[derive(Default)]
+struct Progress {
+    /// The gaps whose end is known.
+    gaps: Vec<Gap>,
+    /// The gap that ends at the next usable base backup, if there is one.
+    open: Option<Gap>,
+    /// The latest replay.
+    last: Option<ClusterReplay>,
+    /// The index that this replay has reached in each shard. Empty after a fork, where indexes repeat.
+    reached: Vec<u64>,
+    /// The base backup that has contradicted the log before it.
+    contradicting: Option<Name>,
+}
+
+impl Progress {
+    /// Starts a replay with a base backup, unless an earlier replay has passed it. An unreadable one opens a
+    /// gap.
+    fn start_at(&mut self, archive: &Rc<Archive>, name: &Name) -> Option<ClusterReplay> {
+        let precedes_fork = Some(name) < self.contradicting.as_ref();
+        if archive.is_within(name, &self.reached) || precedes_fork {
+            return None;
+        }
+
+        let bases = match archive.bases(name) {
+            Ok(bases) => bases,
             Err(error) => {
-                let from_ms = last.as_ref().map(ClusterReplay::time_ms).or(stamp_ms(&name.time)).unwrap_or(0);
-                open.get_or_insert(Gap { from_ms, to_ms: None, why: error.to_string(), is_fork: false });
-                continue;
+                let replayed_ms = self.last.as_ref().map(ClusterReplay::time_ms);
+                let from_ms = replayed_ms.or(stamp_ms(&name.time)).unwrap_or(0);
+                self.open.get_or_insert(Gap { from_ms, to_ms: None, why: error.to_string(), is_fork: false });
+                return None;
             }
         };
-        let unsaved = last.take().filter(|_| archive.has_log()).map(|before| Gap {
+
+        // The file names cannot always prove this, but the contents can.
+        let is_passed = bases
+            .iter()
+            .enumerate()
+            .all(|(shard, base)| self.reached.get(shard) >= Some(&base.keyspace.index()));
+        (!is_passed).then(|| ClusterReplay::from_bases(bases, Some(archive)))
+    }
+
+    /// Ends the open gap at the base backup with which `shards` starts. If the previous replay has ended
+    /// without an error, the gap is the log that is missing between the two.
+    fn close_gap(&mut self, archive: &Archive, name: &Name, shards: &ClusterReplay) {
+        let unsaved = self.last.take().filter(|_| archive.has_log()).map(|before| Gap {
             from_ms: before.states().map(Keyspace::time_ms).min().unwrap_or(0),
             to_ms: None,
             why: format!("the log before {name} is missing"),
             is_fork: false,
         });
-        gaps.extend(
-            open.take()
-                .or(unsaved)
-                .map(|gap| Gap { to_ms: Some(shards.time_ms()).max(stamp_ms(&name.time)), ..gap }),
-        );
-        let outcome = replay(name, &mut shards).and_then(|()| shards.check_new_shards());
-        reached = shards.states().map(Keyspace::index).collect();
-        if let Err(error) = outcome {
-            let fork = OtherHistory::of(&error);
-            let mut from_ms = shards.time_ms();
-            if let Some(base) = fork.and_then(|fork| fork.base.as_ref()) {
-                // The histories were joined somewhere after the previous base backup. The replay starts again
-                // with this one.
-                let previous = backups.iter().find(|other| *other < base);
-                from_ms = previous.and_then(|previous| stamp_ms(&previous.time)).unwrap_or(0);
-                contradicting = Some(base.clone());
-                reached.clear();
-            }
-            open = Some(Gap { from_ms, to_ms: None, why: error.to_string(), is_fork: fork.is_some() });
+
+        if let Some(gap) = self.open.take().or(unsaved) {
+            let to_ms = Some(shards.time_ms()).max(stamp_ms(&name.time));
+            self.gaps.push(Gap { to_ms, ..gap });
         }
-        last = Some(shards);
     }
-    match last {
-        Some(shards) => Ok((shards, gaps.into_iter().chain(open).collect())),
-        None => Err(io::Error::new(io::ErrorKind::InvalidData, open.map(|gap| gap.why).unwrap_or_default())),
+
+    /// Opens a gap for the error that has ended a replay at the time `from_ms`. `backups` is sorted newest
+    /// first.
+    fn open_gap(&mut self, error: &io::Error, mut from_ms: u64, backups: &[Name]) {
+        let fork = OtherHistory::of(error);
+        if let Some(base) = fork.and_then(|fork| fork.base.as_ref()) {
+            // The histories were joined somewhere after the previous base backup. The replay starts again
+            // with this one.
+            let previous = backups.iter().find(|other| *other < base);
+            from_ms = previous.and_then(|previous| stamp_ms(&previous.time)).unwrap_or(0);
+            self.contradicting = Some(base.clone());
+            self.reached.clear();
+        }
+        self.open = Some(Gap { from_ms, to_ms: None, why: error.to_string(), is_fork: fork.is_some() });
     }
 }
 
@@ -117,55 +154,92 @@ pub struct Verified {
     pub is_unconfirmed: bool,
 }
 
+/// The comparison of base backups with the states that the log leads to.
+#[derive(Default)]
+struct Comparison<'a> {
+    /// By shard and index: the base backups that end there, each with its digest.
+    due: BTreeMap<(usize, u64), Vec<(&'a Name, u64)>>,
+    /// How many shards of each base backup have not been confirmed yet.
+    left: BTreeMap<&'a Name, usize>,
+    faults: Vec<String>,
+}
+
+impl<'a> Comparison<'a> {
+    /// Reads a base backup, and notes the digests that the replay must reach.
+    fn expect(&mut self, archive: &Archive, name: &'a Name) {
+        let bases = match archive.bases(name) {
+            Ok(bases) => bases,
+            Err(error) => return self.faults.push(error.to_string()),
+        };
+
+        for (shard, base) in bases.iter().enumerate() {
+            let index = if shard == 0 { name.last } else { base.keyspace.index() };
+            self.due.entry((shard, index)).or_default().push((name, base.keyspace.digest()));
+        }
+        self.left.insert(name, bases.len());
+    }
+
+    /// Replays the logs after the base backup `first`, and compares the states before each entry.
+    fn replay(&mut self, first: &Name, shards: &mut ClusterReplay) -> io::Result<()> {
+        loop {
+            for (shard, state) in shards.states().enumerate() {
+                self.compare(first, shard, state)?;
+            }
+
+            let Some(shard) = shards.next_shard(|_, _| true)? else { return Ok(()) };
+            shards.replays[shard].next(&mut NoHost)?;
+        }
+    }
+
+    /// Compares a shard's state with the base backups that end at its index. Fails if one that is later than
+    /// `first` differs, because it belongs to another history.
+    fn compare(&mut self, first: &Name, shard: usize, state: &Keyspace) -> io::Result<()> {
+        let index = state.index();
+        let digest = state.digest();
+
+        for (name, there) in self.due.remove(&(shard, index)).unwrap_or_default() {
+            if there == digest {
+                // The backup with which the replay has started confirms nothing.
+                if name != first {
+                    self.left.entry(name).and_modify(|left| *left -= 1);
+                }
+                continue;
+            }
+
+            let why = format!(
+                "{name} holds another state than the log before it leads to: at entry {index} of \
+                 shard {shard} the digest is {digest:016x}, there {there:016x}"
+            );
+            if name > first {
+                return Err(io::Error::other(OtherHistory { why, base: Some(name.clone()) }));
+            }
+            self.faults.push(why);
+        }
+        Ok(())
+    }
+}
+
 /// Replays the whole log, and compares the digest with that of each base backup on the way. Blocks, and
 /// changes nothing.
 ///
 /// # Errors
 /// If no base backup is readable.
 pub fn verify(archive: Archive) -> io::Result<Verified> {
-    let (archive, mut faults) = (Rc::new(archive), Vec::new());
+    let archive = Rc::new(archive);
     let unreadable = archive.daily_backups().iter().filter_map(|name| archive.bases(name).err());
-    let unreadable = Vec::from_iter(unreadable.map(|error| error.to_string()));
-    let daily = archive.daily_backups().len() - unreadable.len();
-    faults.extend(unreadable);
+    let faults = Vec::from_iter(unreadable.map(|error| error.to_string()));
+    let daily = archive.daily_backups().len() - faults.len();
 
+    // No log precedes the oldest base backup, which is the last one of the list.
     let names = archive.backups(|_| true);
-    // `due` maps a shard and an index to the base backups that end there, with their digests. `left` counts
-    // each backup's shards that have not been compared yet.
-    let (mut due, mut left) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+    let mut comparison = Comparison { faults, ..Comparison::default() };
     for name in &names[..names.len() - 1] {
-        let Ok(bases) = archive.bases(name).inspect_err(|error| faults.push(error.to_string())) else {
-            continue;
-        };
-        for (shard, base) in bases.iter().enumerate() {
-            let index = if shard == 0 { name.last } else { base.keyspace.index() };
-            due.entry((shard, index)).or_default().push((name, base.keyspace.digest()));
-        }
-        left.insert(name, bases.len());
+        comparison.expect(&archive, name);
     }
-    let (shards, gaps) = replay_all(&archive, |first, shards| {
-        loop {
-            for (shard, state) in shards.states().enumerate() {
-                let (index, digest) = (state.index(), state.digest());
-                for (name, there) in due.remove(&(shard, index)).unwrap_or_default() {
-                    if there != digest {
-                        let why = format!(
-                            "{name} holds another state than the log before it leads to: at entry {index} of \
-                             shard {shard} the digest is {digest:016x}, there {there:016x}"
-                        );
-                        if name > first {
-                            return Err(io::Error::other(OtherHistory { why, base: Some(name.clone()) }));
-                        }
-                        faults.push(why);
-                    } else if name != first {
-                        left.entry(name).and_modify(|left| *left -= 1);
-                    }
-                }
-            }
-            let Some(shard) = shards.next_shard(|_, _| true)? else { return Ok(()) };
-            shards.replays[shard].next(&mut NoHost)?;
-        }
-    })?;
+    let (shards, gaps) = replay_all(&archive, |first, shards| comparison.replay(first, shards))?;
+
+    // A fault that is reported as a gap is not reported twice.
+    let Comparison { left, mut faults, .. } = comparison;
     faults.retain(|fault| gaps.iter().all(|gap| gap.why != *fault));
     let compared = left.values().filter(|left| **left == 0).count();
     let is_unconfirmed = archive.has_unidentified_log_after(&names[0]);

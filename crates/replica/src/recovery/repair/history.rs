@@ -30,13 +30,16 @@ pub(super) struct Checked {
 /// What a damaged log shows of one shard, also behind the damage.
 #[derive(Clone, Copy)]
 struct Damaged<'a> {
+    /// The last entry that the node knows to be committed.
     committed: IndexTerm,
     entries: &'a [SalvagedEntry],
 }
 
 impl Damaged<'_> {
+    /// The position of this entry, if the log shows it.
     fn position(self, (index, term): IndexTerm) -> Option<Position> {
-        let entry = &self.entries[self.entries.binary_search_by_key(&index, |it| it.index).ok()?];
+        let at = self.entries.binary_search_by_key(&index, |it| it.index).ok()?;
+        let entry = &self.entries[at];
         // The damage may hide the truncation of an entry of another term.
         (entry.term == term).then_some(Position { index, term, checksum: Some(entry.crc) })
     }
@@ -50,6 +53,13 @@ impl Damaged<'_> {
         sampled.chain([last]).collect()
     }
 
+    /// The first index at which a summary contradicts the committed entries, from `forced_term` on.
+    fn first_conflict(self, other: &[Position], forced_term: u64) -> Option<u64> {
+        let mut salvaged = self.to_compare_with(other);
+        salvaged.retain(|position| position.term >= forced_term);
+        first_collision(&salvaged, other).or(first_term_conflict(&salvaged, other))
+    }
+
     /// Whether a summary [covers] the committed entries. `readable` is the part before the damage.
     fn is_covered_by(self, other: &[Position], readable: &LogSummary) -> bool {
         let (end, _) = self.committed;
@@ -61,7 +71,9 @@ impl Damaged<'_> {
 impl Client {
     /// [Checks](Self::check_history) each shard of a damaged log. The result has no summary.
     pub(super) async fn check_all_histories(&self, log: &Log) -> io::Result<Checked> {
-        let (disk, dir) = (&*self.dialer.env.disk, self.dialer.identity.dir().join("log"));
+        let disk = &*self.dialer.env.disk;
+        let dir = self.dialer.identity.dir().join("log");
+
         // An unreadable segment must not prevent its repair. The terms are still compared.
         let salvaged = salvage_all(disk, &dir).unwrap_or_default();
         let commits = stored_commits(disk, &dir)?.into_iter();
@@ -74,7 +86,9 @@ impl Client {
         for checked in try_join_all(checks).await? {
             all.silent.extend(checked.silent);
             // Peers of an earlier release have no summary.
-            all.uncompared = all.uncompared.or(checked.uncompared.filter(|_| !checked.summary.is_empty()));
+            if all.uncompared.is_none() && !checked.summary.is_empty() {
+                all.uncompared = checked.uncompared;
+            }
         }
         Ok(all)
     }
@@ -88,11 +102,13 @@ impl Client {
         shard: ShardId,
     ) -> io::Result<Option<Checked>> {
         let checked = self.only(peer).check_history(log, shard, None).await?;
-        match (checked.silent.is_empty(), checked.summary.is_empty()) {
-            (false, _) => Ok(None),
-            (true, false) => Ok(Some(checked)),
-            (true, true) => self.check_history(log, shard, None).await.map(Some),
+        if !checked.silent.is_empty() {
+            return Ok(None);
         }
+        if !checked.summary.is_empty() {
+            return Ok(Some(checked));
+        }
+        self.check_history(log, shard, None).await.map(Some)
     }
 
     /// Stores a contradiction, and fails, if a peer has replaced a committed entry of this log.
@@ -118,6 +134,8 @@ impl Client {
                 checked.silent.push(peer.clone());
                 continue;
             };
+
+            // One peer that covers this node's history is enough to confirm it.
             checked.uncompared = checked.uncompared.and(uncompared_by(&other));
             if other.len() > checked.summary.len() {
                 checked.summary.clone_from(&other);
@@ -125,9 +143,7 @@ impl Client {
 
             let in_log = own.first_conflict(&other, forced_term);
             other.retain(|position| position.term >= forced_term);
-            let mut salvaged = damaged.map(|it| it.to_compare_with(&other)).unwrap_or_default();
-            salvaged.retain(|position| position.term >= forced_term);
-            let behind_damage = first_collision(&salvaged, &other).or(first_term_conflict(&salvaged, &other));
+            let behind_damage = damaged.and_then(|it| it.first_conflict(&other, forced_term));
 
             if let Some(index) = in_log.or(behind_damage) {
                 let cause = Cause::OtherHistory { shard: shard.number(), index };
@@ -138,7 +154,8 @@ impl Client {
         Ok(checked)
     }
 
-    /// It is empty if the peer runs an earlier release, or is being repaired too.
+    /// A peer's summary of a shard's log. It is empty if the peer runs an earlier release, or is being
+    /// repaired too.
     async fn summary_of(&self, peer: &str, shard: ShardId) -> io::Result<Vec<Position>> {
         match self.dialer.request_repair(peer, RepairRequest::History { shard: shard.0 }).await? {
             Some(download) => decode(&download.into_bytes().await?),

@@ -26,19 +26,20 @@ use std::sync::Arc;
 
 use quorate_bus::secret::Secret;
 use quorate_env::{Env, Listener, LocalBoxFuture};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::{Damage, DamagedEntry, Log, Options, Patch, Recovery, Remedy};
 
 use crate::durable::durable;
 use crate::identity::Identity;
 use crate::raft::history::uncompared::Uncompared;
-use crate::transport::repair::RepairRequest;
+use crate::transport::repair::{Download, RepairRequest};
 use peers::RepairPeers;
 
 /// How the peers allow a damaged log to be repaired.
 enum Method {
     /// With an entry from the peer at this address.
     Patch(Patch, String),
+    /// By cutting the log at the damage. The value is set if no peer could confirm this node's history.
     Cut(Option<Uncompared>),
 }
 
@@ -85,12 +86,16 @@ impl Repair {
         })
     }
 
+    /// Repairs one damaged record after the other, until the log opens intact or has been cut.
     async fn repair_log(&mut self, options: Options) -> io::Result<(Log, Recovery)> {
-        let (disk, dir) = (self.env.disk.clone(), self.identity.dir().join("log"));
+        let disk = self.env.disk.clone();
+        let dir = self.identity.dir().join("log");
         let open = if self.identity.is_initialized() { Log::open_existing } else { Log::open_if_intact };
+
         loop {
             let (log, recovery) = open(disk.clone(), &dir, options.clone()).map_err(io::Error::other)?;
             let Some(damage) = recovery.corruption().cloned() else { return Ok((log, recovery)) };
+
             let entry = match damage.remedy(&*disk)? {
                 Some(Remedy::Correct(patch)) => {
                     patch.apply_after_recovery(&*disk, &recovery)?;
@@ -100,21 +105,15 @@ impl Repair {
                 Some(Remedy::Fetch(entry)) => Some(entry),
                 None => None,
             };
+
             // Without its vote the node must ask all voters for their terms, and a shortened log may not name
             // them all.
             let may_discard = !recovery.vote_lost;
-            let attempt = async |peers: &peers::Client| match fetch_entry(peers, entry.as_ref()).await {
-                None if may_discard && others_have_everything(peers, &[]).await => {
-                    match peers.check_all_histories(&log).await {
-                        Ok(checked) => others_have_everything(peers, &checked.silent)
-                            .await
-                            .then_some(Ok(Method::Cut(checked.uncompared))),
-                        Err(contradiction) => Some(Err(contradiction)),
-                    }
-                }
-                fetched => fetched.map(|(patch, peer)| Ok(Method::Patch(patch, peer))),
-            };
+            let attempt =
+                async |peers: &peers::Client| find_method(peers, &log, entry.as_ref(), may_discard).await;
+
             match self.peers.wait_for(&damage, attempt).await?.transpose()? {
+                // The node has no peers.
                 None => return Ok((log, recovery)),
                 Some(Method::Patch(patch, peer)) => {
                     patch.apply_after_recovery(&*disk, &recovery)?;
@@ -134,44 +133,81 @@ impl Repair {
 
     /// Cuts the log at the damage.
     async fn discard(&self, dir: &Path, options: Options, damage: &Damage) -> io::Result<(Log, Recovery)> {
-        let (disk, reserve) = (&*self.env.disk, 2 * options.segment_bytes);
+        let disk = &*self.env.disk;
+        let reserve = 2 * options.segment_bytes;
         // The other nodes have every committed entry (R141), so a full disk need not prevent the repair.
         if let Err(error) =
             quarantine::keep_cut_segments(disk, self.identity.dir(), &damage.file, reserve).await
         {
             tracing::warn!(%error, "only the other nodes keep the entries that are cut off the log");
         }
+
         let (log, recovery) = Log::open(self.env.disk.clone(), dir, options).map_err(io::Error::other)?;
         durable(|done| log.discard_damaged(done)).await?;
         self.identity
             .integrity()
             .repaired(damage, "the log was cut there, and the leader sends the rest again");
-        Ok((log, Recovery { damage: None, discarded: !is_injected(Bug::DiscardedLogIsTrusted), ..recovery }))
+
+        // `discarded` makes the node a recovering voter, because it has forgotten acknowledged entries.
+        let mut recovery = Recovery { damage: None, discarded: true, ..recovery };
+        inject!(DiscardedLogIsTrusted => recovery.discarded = false);
+        Ok((log, recovery))
     }
+}
+
+/// Asks the peers once how the log can be repaired. `None` means that they allow no repair yet.
+async fn find_method(
+    peers: &peers::Client,
+    log: &Log,
+    entry: Option<&DamagedEntry>,
+    may_discard: bool,
+) -> Option<io::Result<Method>> {
+    // A patch comes first, because it loses nothing.
+    if let Some((patch, peer)) = fetch_entry(peers, entry).await {
+        return Some(Ok(Method::Patch(patch, peer)));
+    }
+
+    if !may_discard || !others_have_everything(peers, &[]).await {
+        return None;
+    }
+    let checked = match peers.check_all_histories(log).await {
+        Ok(checked) => checked,
+        Err(contradiction) => return Some(Err(contradiction)),
+    };
+
+    // A peer that has not shown its history may have other entries, so the rest must suffice.
+    let may_cut = others_have_everything(peers, &checked.silent).await;
+    may_cut.then_some(Ok(Method::Cut(checked.uncompared)))
 }
 
 /// Whether each shard has a node with all its committed entries (R141). All shards share the log, so a cut
 /// affects all of them.
 async fn others_have_everything(peers: &peers::Client, excluded: &[String]) -> bool {
+    // By shard number. Different peers may cover different shards.
     let is_covered = RefCell::new(Vec::new());
-    let receive = async |mut download: crate::transport::repair::Download| {
+    let receive = async |mut download: Download| {
+        // The answer has one byte for each shard.
         let answer = download.next().await?.unwrap_or_default();
         let mut is_covered = is_covered.borrow_mut();
-        let shards = is_covered.len().max(answer.len());
+        let mut shards = is_covered.len().max(answer.len());
         is_covered.resize(shards, false);
-        is_covered.iter_mut().zip(&answer).for_each(|(is_covered, has_all)| *is_covered |= *has_all == 1);
-        let shards = if is_injected(Bug::DiscardAsksOnlyLogZero) { 1 } else { shards };
-        Ok((!is_covered.is_empty() && !is_covered[..shards].contains(&false)).then_some(()))
+        for (is_covered, has_all) in is_covered.iter_mut().zip(&answer) {
+            *is_covered |= *has_all == 1;
+        }
+
+        inject!(DiscardAsksOnlyLogZero => shards = 1);
+        let are_all_covered = !is_covered.is_empty() && !is_covered[..shards].contains(&false);
+        Ok(are_all_covered.then_some(()))
     };
+
     peers.first_except(excluded, RepairRequest::MayDiscard, receive).await.is_some()
 }
 
 /// The patch for a damaged entry, and the address of the peer that had it.
 async fn fetch_entry(peers: &peers::Client, damaged: Option<&DamagedEntry>) -> Option<(Patch, String)> {
     let damaged = damaged?;
-    let request =
-        RepairRequest::Entry { shard: damaged.shard.0, index: damaged.entry.0, term: damaged.entry.1 };
-    let receive =
-        async |download: crate::transport::repair::Download| Ok(damaged.patch(download.into_bytes().await?));
+    let (index, term) = damaged.entry;
+    let request = RepairRequest::Entry { shard: damaged.shard.0, index, term };
+    let receive = async |download: Download| Ok(damaged.patch(download.into_bytes().await?));
     peers.first(request, receive).await
 }

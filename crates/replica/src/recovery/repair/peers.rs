@@ -63,7 +63,8 @@ impl Client {
         Self { dialer: self.dialer.clone(), addrs: [addr.to_owned()].into() }
     }
 
-    /// Like [`Self::first`], but skips some addresses.
+    /// Asks one peer after the other, except the `excluded` ones, until `receive` accepts a response. Also
+    /// returns the address of that peer.
     pub(super) async fn first_except<T>(
         &self,
         excluded: &[String],
@@ -73,7 +74,8 @@ impl Client {
         for addr in self.addrs.iter().filter(|addr| !excluded.contains(addr)) {
             let received = match self.dialer.request_repair(addr, request).await {
                 Ok(Some(download)) => receive(download).await,
-                other => other.map(|_| None),
+                Ok(None) => Ok(None),
+                Err(error) => Err(error),
             };
             match received {
                 Ok(Some(copy)) => return Some((copy, addr.clone())),
@@ -103,9 +105,15 @@ impl RepairPeers {
     /// The recorded addresses of the other members and, if there may be any, those to join.
     fn addrs(&self) -> BTreeSet<String> {
         let recorded = self.env.disk.read(&self.identity.dir().join(PEERS_FILE), 0, JOIN_BYTES_MAX);
+        // An empty file says that there is no other member. A missing file says nothing.
         let is_alone = recorded.as_ref().is_ok_and(bytes::Bytes::is_empty);
         let recorded = String::from_utf8_lossy(&recorded.unwrap_or_default()).into_owned();
-        recorded.lines().map(str::to_owned).chain(self.join.iter().filter(|_| !is_alone).cloned()).collect()
+
+        let mut addrs = BTreeSet::from_iter(recorded.lines().map(str::to_owned));
+        if !is_alone {
+            addrs.extend(self.join.iter().cloned());
+        }
+        addrs
     }
 
     fn client(&self) -> Client {
@@ -125,11 +133,13 @@ impl RepairPeers {
         if client.addrs.is_empty() {
             return Ok(None);
         }
+
         tracing::warn!("found damaged data, and asking the other nodes for a good copy: {damage}");
         let listener = match &mut self.listener {
             Some(listener) => listener,
             none => none.insert(self.env.net.listen_nodes(self.bus, listening()).await?),
         };
+
         let attempts = async {
             let mut warned = Instant::now();
             loop {
@@ -146,6 +156,8 @@ impl RepairPeers {
                 clock::sleep(RETRY_INTERVAL).await;
             }
         };
+
+        // All nodes may be damaged at once, and would wait for each other unless they serve meanwhile.
         tokio::select! {
             biased;
             found = attempts => Ok(Some(found)),
@@ -171,12 +183,14 @@ async fn serve(listener: &mut dyn Listener, own: &Dialer) -> Infallible {
 }
 
 async fn serve_one(mut stream: Stream, Dialer { env, identity, keyring }: &Dialer) -> io::Result<()> {
-    let (secrets, nonce) = (keyring.bound_to(&stream), handshake::nonce(&*env.random));
+    let secrets = keyring.bound_to(&stream);
+    let nonce = handshake::nonce(&*env.random);
     let accept = handshake::accept(&mut stream, &secrets, nonce, identity.hello_extension());
     let Ok(Ok(caller)) = timeout(CONNECT_TIMEOUT, accept).await else { return Ok(()) };
     if !caller.hello.extension.is_some_and(HelloExtension::is_repair) {
         return Ok(());
     }
+
     let copy = match read_request(&caller, &mut stream, identity).await? {
         RepairRequest::Entry { shard, index, term } => {
             find_payload(&*env.disk, &identity.dir().join("log"), ShardId(shard), (index, term))?
@@ -184,9 +198,10 @@ async fn serve_one(mut stream: Stream, Dialer { env, identity, keyring }: &Diale
         }
         RepairRequest::Snapshot { shard, index, is_for_witness: false } => {
             let newest = snapshot_files(env, identity.dir(), ShardId(shard))?.pop();
+            // The snapshots of a diverged replica have valid checksums, but the wrong contents.
             let mark = snapshot_dir(identity.dir(), ShardId(shard)).join(DIVERGED_FILE);
             let is_good = env.disk.len(&mark)?.is_none();
-            newest.filter(|(last, _)| is_good && last.0 >= index).map(|(_, file)| GoodCopy::File(file))
+            newest.filter(|((last, _), _)| is_good && *last >= index).map(|(_, file)| GoodCopy::File(file))
         }
         RepairRequest::Snapshot { .. }
         | RepairRequest::MayDiscard

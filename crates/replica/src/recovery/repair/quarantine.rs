@@ -44,10 +44,13 @@ pub(super) fn keep_diverged(
     if disk.len(&to)?.is_some() {
         return move_snapshot(disk, data_dir, file);
     }
+
     let dir = make_room(disk, data_dir, &suffix)?;
-    let synced =
-        [&dir, data_dir].into_iter().chain(file.parent()).map(|dir| Op::SyncDir { path: dir.to_path_buf() });
-    disk.run([Op::Rename { from: file.to_path_buf(), to }].into_iter().chain(synced).collect())
+    let mut ops = vec![Op::Rename { from: file.to_path_buf(), to }];
+    for changed in [&dir, data_dir].into_iter().chain(file.parent()) {
+        ops.push(Op::SyncDir { path: changed.to_path_buf() });
+    }
+    disk.run(ops)
 }
 
 /// Durably copies the segments from which a cut at the segment `damaged` drops entries. They cannot be moved,
@@ -71,6 +74,7 @@ pub(super) async fn keep_cut_segments(
     if segments.is_empty() {
         return Ok(());
     }
+
     let dir = make_room(disk, data_dir, ".log")?;
     let needed = reserve + segments.iter().map(|(bytes, _)| bytes).sum::<u64>();
     let (tx, rx) = oneshot::channel();
@@ -80,10 +84,14 @@ pub(super) async fn keep_cut_segments(
             format!("a copy of the damaged log in {} needs {needed} bytes of free space", dir.display());
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
     }
+
     for (bytes, name) in segments {
         let path = dir.join(&name);
-        copy(disk, &log.join(name), path.as_path().into(), bytes)
-            .inspect_err(|_| drop(disk.run(vec![Op::Remove { path }])))?;
+        if let Err(error) = copy(disk, &log.join(name), path.as_path().into(), bytes) {
+            // A partial copy would only take the space that the log needs.
+            drop(disk.run(vec![Op::Remove { path }]));
+            return Err(error);
+        }
     }
     disk.run(vec![Op::SyncDir { path: dir }])
 }

@@ -11,12 +11,22 @@ use quorate_resp::encode_command;
 /// How much is written at once.
 const BUFFER_BYTES: usize = 1 << 20;
 
+/// Which writes are put between MULTI and EXEC, if they fit into a transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::recovery) enum Wrapping {
+    IfSeveralCommands,
+    Always,
+}
+
+/// An unfinished file. All methods block.
 pub(in crate::recovery) struct CommandFile<'a> {
     disk: &'a dyn Disk,
     dir: &'a Path,
     temporary: Arc<Path>,
     buffer: Vec<u8>,
+    /// How many bytes have been written to the file.
     offset: u64,
+    /// The database that the last SELECT has chosen.
     db: Option<usize>,
     writes: usize,
 }
@@ -32,31 +42,41 @@ impl<'a> CommandFile<'a> {
         self.writes == 0
     }
 
-    /// Adds writes. Each is a transaction if it has several commands, or with `in_transactions`.
+    /// Adds writes, each of which consists of one or more commands.
     pub(in crate::recovery) fn add_all(
         &mut self,
         writes: Vec<Commands>,
-        in_transactions: bool,
+        wrapping: Wrapping,
     ) -> io::Result<()> {
-        for mut commands in writes {
-            if is_annotation(&commands[0].1) {
-                self.buffer.extend(commands.remove(0).1);
-            }
-            let is_transaction = (in_transactions || commands.len() > 1) && fits_transaction(&commands);
-            self.writes += 1;
-            self.select(commands[0].0);
-            if is_transaction {
-                encode_command(&mut self.buffer, &["MULTI"]);
-            }
-            for (db, bytes) in commands {
-                self.select(db);
-                self.buffer.extend(bytes);
-            }
-            if is_transaction {
-                encode_command(&mut self.buffer, &["EXEC"]);
-            }
+        for commands in writes {
+            self.add(commands, wrapping);
         }
         if self.buffer.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
+    }
+
+    fn add(&mut self, mut commands: Commands, wrapping: Wrapping) {
+        let (_, first) = &commands[0];
+        if is_annotation(first) {
+            let (_, annotation) = commands.remove(0);
+            self.buffer.extend(annotation);
+        }
+
+        let needs_transaction = wrapping == Wrapping::Always || commands.len() > 1;
+        let is_transaction = needs_transaction && fits_transaction(&commands);
+        self.writes += 1;
+
+        let (first_db, _) = commands[0];
+        self.select(first_db);
+        if is_transaction {
+            encode_command(&mut self.buffer, &["MULTI"]);
+        }
+        for (db, bytes) in commands {
+            self.select(db);
+            self.buffer.extend(bytes);
+        }
+        if is_transaction {
+            encode_command(&mut self.buffer, &["EXEC"]);
+        }
     }
 
     fn select(&mut self, db: usize) {
@@ -66,7 +86,8 @@ impl<'a> CommandFile<'a> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        let (bytes, offset) = (std::mem::take(&mut self.buffer), self.offset);
+        let bytes = std::mem::take(&mut self.buffer);
+        let offset = self.offset;
         self.offset += bytes.len() as u64;
         self.disk.run(vec![Op::Write { path: self.temporary.clone(), offset, bufs: vec![bytes.into()] }])
     }
@@ -75,10 +96,12 @@ impl<'a> CommandFile<'a> {
         self.disk.run(vec![Op::Remove { path: self.temporary.to_path_buf() }])
     }
 
+    /// Makes the file durable, and only then gives it its name. So a crash leaves no partial file at `path`.
     pub(in crate::recovery) fn finish(mut self, path: PathBuf) -> io::Result<()> {
         if !self.buffer.is_empty() {
             self.flush()?;
         }
+
         tracing::warn!(writes = self.writes, "saving the lost writes in {}", path.display());
         self.disk.run(vec![
             Op::Sync { path: self.temporary.clone() },

@@ -5,14 +5,14 @@ use std::io;
 use std::path::Path;
 
 use quorate_env::{Env, clock};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::batch::{BatchReader, parse_header};
 use quorate_keyspace::lost_writes::{Commands, ForkPoint, LostWrites, untranslated};
 use quorate_keyspace::regions::Regions;
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, NoHost};
 use quorate_log::{Entry, IndexTerm, Log, Recovery, SalvagedEntry, salvage};
 
-use super::command_file::CommandFile;
+use super::command_file::{CommandFile, Wrapping};
 use super::sequences::{Admission, Sequences};
 use crate::codec::EntryKind;
 use crate::dropped::DroppedData;
@@ -37,7 +37,18 @@ pub(in crate::recovery) struct History<'a> {
     is_witness: bool,
 }
 
+/// What a pass over the lost entries has found.
+struct Listing {
+    /// The last entry that could be read.
+    last_read: u64,
+    /// Whether the file has the effects of every entry up to `last_read`.
+    is_complete: bool,
+    /// Whether the entries may have commands of clients, even if the file needs none of them.
+    has_commands: bool,
+}
+
 impl<'a> History<'a> {
+    /// Finds the entries and the snapshots. `log` and `recovery` are the result of opening the log of `dir`.
     pub(in crate::recovery) fn read(
         env: &'a Env,
         dir: &'a Path,
@@ -45,24 +56,25 @@ impl<'a> History<'a> {
         recovery: &Recovery,
         is_witness: bool,
     ) -> io::Result<Self> {
-        let (entries, snapshots) =
-            (salvage(&*env.disk, &dir.join("log"), SHARD)?, snapshot_files(env, dir, SHARD)?);
-        let ends_at_damage =
-            entries.last().map(|entry| entry.index) <= log.state(SHARD).last.map(|(index, _)| index);
-        let may_lack_end = recovery.corruption().is_some() && ends_at_damage;
-        let mut history = Self { env, dir, entries, snapshots, may_lack_end, is_witness };
-        if recovery.corruption().is_none() {
+        let mut entries = salvage(&*env.disk, &dir.join("log"), SHARD)?;
+        let snapshots = snapshot_files(env, dir, SHARD)?;
+
+        let is_damaged = recovery.corruption().is_some();
+        let last_readable = log.state(SHARD).last.map(|(index, _)| index);
+        let ends_at_damage = entries.last().map(|entry| entry.index) <= last_readable;
+        if !is_damaged {
             // The node has not acknowledged a torn write.
-            let last = log.state(SHARD).last;
-            history.entries.retain(|entry| last.is_some_and(|(last, _)| entry.index <= last));
+            entries.retain(|entry| last_readable.is_some_and(|last| entry.index <= last));
         }
+
         // The node may have ended before it purged an entry with a discarded request, which must not run here
         // either.
-        let covered = history.snapshots.iter().map(|(last, _)| last.0);
+        let covered = snapshots.iter().map(|((index, _), _)| *index);
         if let Some(barrier) = covered_barrier(env, &snapshot_dir(dir, SHARD), covered)? {
-            history.entries.retain(|entry| entry.index != barrier);
+            entries.retain(|entry| entry.index != barrier);
         }
-        Ok(history)
+
+        Ok(Self { env, dir, entries, snapshots, may_lack_end: is_damaged && ends_at_damage, is_witness })
     }
 
     /// The index and the term of each entry and snapshot.
@@ -80,54 +92,89 @@ impl<'a> History<'a> {
         if last <= kept {
             return Ok(self.may_lack_end);
         }
-        if copy.has_lost_writes()? || is_injected(Bug::LostWritesNotSaved) {
+        if copy.has_lost_writes()? {
             return Ok(true);
         }
+        inject!(LostWritesNotSaved => return Ok(true));
+
         let mut file = CommandFile::create(&*self.env.disk, self.dir)?;
-        let (mut state, mut previous) = (self.state_at(kept)?, kept);
-        if let Some(of_region) = state.take_if(|state| state.regions().is_some()) {
-            previous = self.last_in_other_regions(of_region)?;
-            state = self.state_at(previous)?;
+        let listing = self.list_after(kept, &mut file)?;
+        let is_complete = listing.is_complete && listing.last_read == last && !self.may_lack_end;
+
+        if file.is_empty() {
+            file.discard()?;
+            return Ok(listing.has_commands || !is_complete);
         }
+        copy.create()?;
+        file.finish(copy.lost_writes_path(is_complete))?;
+        Ok(true)
+    }
+
+    /// Adds the writes after the entry `kept` to the file.
+    ///
+    /// While the state is known, the entries are replayed, and the file gets their effects. Otherwise it gets
+    /// the commands as the clients sent them.
+    fn list_after(&self, kept: u64, file: &mut CommandFile<'_>) -> io::Result<Listing> {
+        let (start, state) = self.start_of_listing(kept)?;
         let mut replay = state.map(|state| LostWrites::new(state, clock::wall_ms()));
         let fork = replay.as_ref().map(LostWrites::fork_point).unwrap_or_default();
-        let (mut is_complete, mut has_commands) = (!self.may_lack_end, previous > kept);
-        let mut sequences = self.sequences_at(previous)?;
-        for found in self.entries_after(previous) {
+        let mut sequences = self.sequences_at(start)?;
+        let mut listing = Listing { last_read: start, is_complete: true, has_commands: start > kept };
+
+        for found in self.entries_after(start) {
             let Some(entry) = found.read(&*self.env.disk)? else { continue };
-            if entry.index != previous + 1 {
-                is_complete = false;
+
+            // The state after a missing entry is unknown, until a snapshot supplies it again.
+            if entry.index != listing.last_read + 1 {
+                listing.is_complete = false;
                 sequences.note_gap();
-                file.add_all(replay.take().map(LostWrites::finish).unwrap_or_default(), false)?;
+                finish_replay(replay.take(), file)?;
             }
-            previous = entry.index;
+            listing.last_read = entry.index;
             if replay.is_none() {
                 replay = self.snapshot_at(entry.index - 1)?.map(|state| fork.resume(state, clock::wall_ms()));
             }
+
             let admission = admit(&mut sequences, &entry);
-            has_commands = has_commands || !commands_of(&entry, &fork, admission).is_empty();
-            match replay.as_mut().and_then(|replay| replay.apply(entry.index, entry.term, batch_of(&entry))) {
-                Some(writes) => file.add_all(writes, false)?,
+            if !listing.has_commands {
+                listing.has_commands = !commands_of(&entry, &fork, admission).is_empty();
+            }
+
+            let effects = replay.as_mut().and_then(|it| it.apply(entry.index, entry.term, batch_of(&entry)));
+            match effects {
+                Some(writes) => file.add_all(writes, Wrapping::IfSeveralCommands)?,
                 None => {
-                    is_complete = false;
+                    listing.is_complete = false;
                     // A command does not block inside a transaction.
-                    file.add_all(commands_of(&entry, &fork, admission), true)?;
+                    file.add_all(commands_of(&entry, &fork, admission), Wrapping::Always)?;
                 }
             }
         }
-        file.add_all(replay.map(LostWrites::finish).unwrap_or_default(), false)?;
-        is_complete &= previous == last;
-        if file.is_empty() {
-            return file.discard().map(|()| has_commands || !is_complete);
+
+        finish_replay(replay, file)?;
+        Ok(listing)
+    }
+
+    /// The entry after which writes are lost, and the state after that entry if it is known.
+    ///
+    /// That entry is `kept`, except in an active-active region: a write that all other regions have confirmed
+    /// is not lost.
+    fn start_of_listing(&self, kept: u64) -> io::Result<(u64, Option<Keyspace>)> {
+        match self.state_at(kept)? {
+            Some(state) if state.regions().is_some() => {
+                let confirmed = self.last_in_other_regions(state)?;
+                debug_assert!(confirmed >= kept, "a kept entry is never listed as lost");
+                Ok((confirmed, self.state_at(confirmed)?))
+            }
+            state => Ok((kept, state)),
         }
-        copy.create()?;
-        file.finish(copy.lost_writes_path(is_complete)).map(|()| true)
     }
 
     /// The sequence numbers of the gateway nodes after an entry.
     fn sequences_at(&self, index: u64) -> io::Result<Sequences> {
         let mut sequences = Sequences::default();
         let mut previous = index.saturating_sub(SEQUENCE_ENTRIES);
+
         for found in self.entries_after(previous).iter().take_while(|entry| entry.index <= index) {
             let Some(entry) = found.read(&*self.env.disk)? else { continue };
             if entry.index != previous + 1 {
@@ -139,6 +186,7 @@ impl<'a> History<'a> {
         if previous < index {
             sequences.note_gap();
         }
+
         sequences.is_after_fork = true;
         Ok(sequences)
     }
@@ -146,20 +194,23 @@ impl<'a> History<'a> {
     /// In an active-active region: the last entry, from that of `state` on, whose writes all other regions
     /// have confirmed.
     fn last_in_other_regions(&self, mut state: Keyspace) -> io::Result<u64> {
-        let (mut last, mut waiting, identity) =
-            (state.index(), VecDeque::new(), state.regions().map(Regions::identity));
+        let identity = state.regions().map(Regions::identity);
+        let mut last = state.index();
+        // The applied entries, each with the changeset that carries its writes to the other regions.
+        let mut unconfirmed = VecDeque::new();
+
         for found in self.entries_after(last) {
-            let is_applied = self.apply_next(&mut state, found)?;
-            let Some(regions) = state.regions().filter(|it| is_applied && Some(it.identity()) == identity)
-            else {
+            if !self.apply_next(&mut state, found)? {
                 break;
-            };
-            waiting.push_back((found.index, regions.changeset_of_writes()));
+            }
+            let Some(regions) = state.regions().filter(|it| Some(it.identity()) == identity) else { break };
+            unconfirmed.push_back((found.index, regions.changeset_of_writes()));
+
             let others =
                 regions.reports().into_iter().filter(|it| it.id != regions.me() && regions.is_member(it.id));
             let confirmed = others.map(|it| it.confirmed).min();
-            while let Some((index, _)) = waiting.pop_front_if(|(_, changeset)| Some(*changeset) <= confirmed)
-            {
+            let is_confirmed = |(_, changeset): &mut (u64, u64)| Some(*changeset) <= confirmed;
+            while let Some((index, _)) = unconfirmed.pop_front_if(is_confirmed) {
                 last = index;
             }
         }
@@ -172,6 +223,7 @@ impl<'a> History<'a> {
         else {
             return Ok(false);
         };
+
         match batch_of(&entry) {
             Some(batch) => _ = state.apply(entry.index, entry.term, batch, &mut NoHost),
             None => state.apply_blank(entry.index, entry.term),
@@ -185,14 +237,21 @@ impl<'a> History<'a> {
 
     /// The state in the snapshot at this index, if there is an intact one.
     fn snapshot_at(&self, index: u64) -> io::Result<Option<Keyspace>> {
-        let found = self.snapshots.iter().find(|(last, _)| last.0 == index && !self.is_witness);
-        match found.map(|(_, file)| Reader::open(self.env, file, "").and_then(load)).transpose() {
+        if self.is_witness {
+            return Ok(None);
+        }
+        let Some((_, file)) = self.snapshots.iter().find(|((last, _), _)| *last == index) else {
+            return Ok(None);
+        };
+
+        match Reader::open(self.env, file, "").and_then(load) {
+            Ok(state) => Ok(Some(state)),
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) =>
             {
                 Ok(None)
             }
-            state => state,
+            Err(error) => Err(error),
         }
     }
 
@@ -201,8 +260,8 @@ impl<'a> History<'a> {
         if self.is_witness {
             return Ok(None);
         }
-        let bases = self.snapshots.iter().rev().map(|(last, _)| last.0).filter(|base| *base <= index);
-        let base = bases.filter_map(|base| self.snapshot_at(base).transpose()).next().transpose()?;
+
+        let base = self.newest_snapshot_up_to(index)?;
         let mut state = base.unwrap_or_else(|| Keyspace::new(DATABASES_DEFAULT));
         for found in self.entries_after(state.index()).iter().take_while(|entry| entry.index <= index) {
             if !self.apply_next(&mut state, found)? {
@@ -211,12 +270,30 @@ impl<'a> History<'a> {
         }
         Ok(Some(state).filter(|state| state.index() == index))
     }
+
+    /// The state in the newest intact snapshot that ends at or before an index.
+    fn newest_snapshot_up_to(&self, index: u64) -> io::Result<Option<Keyspace>> {
+        for &((last, _), _) in self.snapshots.iter().rev() {
+            if last <= index
+                && let Some(state) = self.snapshot_at(last)?
+            {
+                return Ok(Some(state));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Ends a replay, and adds the writes that it has not returned yet to the file.
+fn finish_replay(replay: Option<LostWrites>, file: &mut CommandFile<'_>) -> io::Result<()> {
+    file.add_all(replay.map(LostWrites::finish).unwrap_or_default(), Wrapping::IfSeveralCommands)
 }
 
 fn batch_of(entry: &Entry) -> Option<&[u8]> {
     (entry.kind == EntryKind::Batch as u8).then_some(&entry.payload)
 }
 
+/// What apply has done with an entry. One without a valid batch has no commands, and counts as skipped.
 fn admit(sequences: &mut Sequences, entry: &Entry) -> Admission {
     let header = batch_of(entry).and_then(|batch| parse_header(batch).ok());
     header.map_or(Admission::Skipped, |header| sequences.admit(&header, entry.term))
@@ -226,8 +303,14 @@ fn admit(sequences: &mut Sequences, entry: &Entry) -> Admission {
 fn commands_of(entry: &Entry, fork: &ForkPoint, admission: Admission) -> Vec<Commands> {
     let batch = batch_of(entry).filter(|_| admission != Admission::Skipped);
     let Some(Ok((_, mut reader))) = batch.map(BatchReader::new) else { return Vec::new() };
-    let elements = std::iter::from_fn(|| {
-        Some(untranslated(&reader.next_element().ok()??, fork, admission == Admission::Applied))
-    });
-    elements.filter(|commands| !commands.is_empty()).collect()
+
+    let is_applied = admission == Admission::Applied;
+    let mut writes = Vec::new();
+    while let Ok(Some(element)) = reader.next_element() {
+        let commands = untranslated(&element, fork, is_applied);
+        if !commands.is_empty() {
+            writes.push(commands);
+        }
+    }
+    writes
 }

@@ -14,47 +14,67 @@ pub(super) enum Admission {
     OutOfSequence,
 }
 
-/// The start, the epoch and the sequence number of the last applied batch of each gateway node.
+/// The place of a batch among those of its gateway node. The order of the fields is that of the batches.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct BatchNumber {
+    start: u64,
+    epoch: u32,
+    seq: u64,
+}
+
+/// Repeats the check of sequence numbers that apply makes, from the headers of the batches alone.
 #[derive(Default)]
 pub(super) struct Sequences {
-    last: BTreeMap<u64, (u64, u32, u64)>,
-    /// The same before the last gap in the log.
-    before_gap: BTreeMap<u64, (u64, u32, u64)>,
-    admitted: BTreeSet<(u64, (u64, u32, u64))>,
+    /// The last applied batch of each gateway node.
+    last: BTreeMap<u64, BatchNumber>,
+    /// The last applied batch of each gateway node before the last gap in the log.
+    before_gap: BTreeMap<u64, BatchNumber>,
+    /// All applied batches, each with its gateway node.
+    admitted: BTreeSet<(u64, BatchNumber)>,
     /// The batches now go into the file.
     pub(super) is_after_fork: bool,
 }
 
 impl Sequences {
+    /// Notes that entries are missing. They may have had batches, so the next numbers need not be
+    /// consecutive.
     pub(super) fn note_gap(&mut self) {
         self.before_gap.append(&mut self.last);
     }
 
     /// Takes the next batch of the log.
     pub(super) fn admit(&mut self, header: &Header, entry_term: u64) -> Admission {
-        let new = (header.gateway_start, header.gateway_epoch, header.gateway_seq);
-        if header.term != entry_term || self.admitted.contains(&(header.gateway_node, new)) {
+        let node = header.gateway_node;
+        let new =
+            BatchNumber { start: header.gateway_start, epoch: header.gateway_epoch, seq: header.gateway_seq };
+        if header.term != entry_term || self.admitted.contains(&(node, new)) {
             return Admission::Skipped;
         }
-
-        let follows = match self.last.get(&header.gateway_node) {
-            // The first slot map makes apply skip the batches in flight, which their headers do not show.
-            Some(&(start, ..SHARDED_EPOCH, _))
-                if self.is_after_fork && start == new.0 && new.1 >= SHARDED_EPOCH =>
-            {
-                false
-            }
-            Some(&last @ (start, epoch, seq)) => {
-                new == (start, epoch, seq + 1) || (new > last && header.gateway_seq == 1)
-            }
-            None => Some(&new) > self.before_gap.get(&header.gateway_node),
-        };
-        if !follows {
+        if !self.is_next(node, new) {
             return Admission::OutOfSequence;
         }
-        self.last.insert(header.gateway_node, new);
-        self.admitted.insert((header.gateway_node, new));
+
+        self.last.insert(node, new);
+        self.admitted.insert((node, new));
         Admission::Applied
+    }
+
+    /// Whether a batch follows the last applied one of its gateway node.
+    fn is_next(&self, node: u64, new: BatchNumber) -> bool {
+        let Some(&last) = self.last.get(&node) else {
+            return self.before_gap.get(&node).is_none_or(|before| new > *before);
+        };
+
+        // The first slot map makes apply skip the batches in flight, which their headers do not show.
+        let crosses_first_slot_map =
+            last.start == new.start && last.epoch < SHARDED_EPOCH && new.epoch >= SHARDED_EPOCH;
+        if self.is_after_fork && crosses_first_slot_map {
+            return false;
+        }
+
+        let continues_sequence = new == BatchNumber { seq: last.seq + 1, ..last };
+        let begins_sequence = new > last && new.seq == 1;
+        continues_sequence || begins_sequence
     }
 }
 
