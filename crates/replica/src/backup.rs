@@ -61,6 +61,7 @@ fn check_file_type(path: &Path, begin: &[u8]) -> io::Result<()> {
         (&[0x28, 0xb5, 0x2f, 0xfd], "zstd", "zstd -d"),
         (&[0xfd, b'7', b'z', b'X'], "xz", "xz -dk"),
     ];
+
     let file = path.display();
     let why = match kinds.iter().find(|(magic, ..)| begin.starts_with(magic)) {
         Some((_, kind, tool)) => format!("{file} is compressed with {kind}. Unpack it first: {tool} {file}"),
@@ -70,22 +71,31 @@ fn check_file_type(path: &Path, begin: &[u8]) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::InvalidInput, why))
 }
 
-/// The file of a base backup, and whether it is a bundle.
-fn open_base(env: &Env, path: &Path) -> io::Result<(SnapshotFile, bool)> {
+/// The file of a base backup.
+enum BaseFile {
+    /// The backup of a single shard.
+    Snapshot(SnapshotFile),
+    Bundle(SnapshotFile),
+}
+
+/// Finds out which kind of base backup a file is.
+fn open_base(env: &Env, path: &Path) -> io::Result<BaseFile> {
     let bytes = env.disk.len(path)?.ok_or(io::ErrorKind::NotFound)?;
     let begin = env.disk.read(path, 0, MAGIC.len())?;
-    let is_bundle = bundle::has_magic(&begin);
-    if !is_bundle {
-        check_file_type(path, &begin)?;
+    let file = SnapshotFile { path: path.into(), bytes };
+
+    if bundle::has_magic(&begin) {
+        return Ok(BaseFile::Bundle(file));
     }
-    Ok((SnapshotFile { path: path.into(), bytes }, is_bundle))
+    check_file_type(path, &begin)?;
+    Ok(BaseFile::Snapshot(file))
 }
 
 /// The number of shards in a base backup. Blocks.
 pub(crate) fn count_bases(env: &Env, path: &Path) -> io::Result<usize> {
     match open_base(env, path)? {
-        (file, true) => Ok(bundle::read_header(env, &file)?.len()),
-        (_, false) => Ok(1),
+        BaseFile::Bundle(file) => Ok(bundle::read_header(env, &file)?.len()),
+        BaseFile::Snapshot(_) => Ok(1),
     }
 }
 
@@ -95,7 +105,7 @@ pub(crate) fn count_bases(env: &Env, path: &Path) -> io::Result<usize> {
 /// If the backup is damaged or was written by a newer version.
 pub(crate) fn load_base(env: &Env, path: &Path, shard: usize) -> io::Result<Base> {
     match open_base(env, path)? {
-        (file, true) => bundle::read(env, &file, shard),
-        (file, false) => Ok(Base::of(load(Reader::open(env, &file, DAMAGE_ADVICE)?)?)),
+        BaseFile::Bundle(file) => bundle::read(env, &file, shard),
+        BaseFile::Snapshot(file) => Ok(Base::of(load(Reader::open(env, &file, DAMAGE_ADVICE)?)?)),
     }
 }

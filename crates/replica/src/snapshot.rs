@@ -5,9 +5,9 @@
 //! durable, so it appears atomically. The log is fsynced first, even under `everysec`. Otherwise a power
 //! failure could bring back truncated entries that contradict the snapshot.
 //!
-//! This file writes and manages snapshots. `read` reads and verifies them, `load` builds a keyspace from one,
-//! and `transfer` receives one. `expected` remembers which one must exist, and `pins` which ones are being
-//! read.
+//! This file manages the snapshots of a replica. `write` writes one, `read` reads and verifies one, `load`
+//! builds a keyspace from one, and `transfer` receives one. `expected` remembers which one must exist, `pins`
+//! which ones are being read, and `divergence_mark` that all of them are wrong.
 
 pub(crate) mod divergence_mark;
 mod expected;
@@ -15,6 +15,7 @@ pub(crate) mod load;
 mod pins;
 mod read;
 mod transfer;
+mod write;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,30 +23,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_env::{Env, Instant, MemoryUse, Op, Queue};
-use quorate_inject::{Bug, is_injected};
+use quorate_env::{Env, Op, Queue};
+use quorate_inject::inject;
 use quorate_keyspace::ShardMetadata;
 use quorate_log::{Log, ShardId};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use crate::advice::REPLACE_NODE_ADVICE;
 use crate::codec::v5;
-use crate::disk_space::{DiskPressure, LocalDiskSpace, SnapshotSpace};
+use crate::disk_space::{DiskPressure, LocalDiskSpace};
 use crate::durable::durable;
 use crate::types::{SnapshotMeta, TypeConfig, WITNESS_LEVEL, term_of};
 
 pub(crate) use pins::Pin;
 pub(crate) use read::{Reader, Verifier};
+pub(crate) use write::Writer;
 
 /// The first bytes of a snapshot file. The last byte is the format version. It is frozen, because release
 /// 9da9938 treats any other value as damage. Changes go into the data chunks, the first of which has its own
 /// format and cluster version.
 pub(crate) const MAGIC: &[u8; 8] = b"QUORSNP\x01";
-/// The limit on bytes queued for the disk.
-const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
-/// The file is fsynced after this many bytes, so that the log's fsync never waits behind a large backlog.
-/// While the log is being written, the snapshot then pauses for as long as its fsync took.
-const SYNC_BYTES: u64 = 2 << 20;
+/// The length and the checksum that precede a chunk.
+const CHUNK_HEADER_BYTES: usize = 8;
 /// The maximum chunk size. A larger length indicates corruption.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 /// How many bytes of a file are read at once.
@@ -70,9 +69,11 @@ pub(crate) struct SnapshotStore {
     env: Env,
     dir: PathBuf,
     log: Log,
+    /// Numbers the temporary files and the transfers.
     unique: Arc<AtomicU64>,
     /// The index of the last snapshot that this process has received.
     received_index: Arc<AtomicU64>,
+    /// How many transfers to followers are in progress.
     sending: Arc<AtomicU64>,
     pins: pins::Pins,
     /// The last index that the standby region has; the maximum without one.
@@ -98,10 +99,15 @@ impl Drop for Sending {
 
 /// Fsyncs the log. Call it before a snapshot gets its final name.
 async fn sync_log(log: &Log) -> io::Result<()> {
-    if is_injected(Bug::SnapshotBeforeLog) {
-        return Ok(());
-    }
+    inject!(SnapshotBeforeLog => return Ok(()));
     durable(|done| log.sync(done)).await
+}
+
+/// Runs operations after all earlier ones of the snapshot queue, whose results are then known too.
+async fn run_in_order(env: &Env, ops: Vec<Op>) -> io::Result<()> {
+    let (tx, rx) = oneshot::channel();
+    env.disk.submit(Queue::Snapshot, ops, Box::new(|result| _ = tx.send(result)));
+    rx.await.map_err(|_| io::Error::other("the disk was closed"))?
 }
 
 impl SnapshotStore {
@@ -113,9 +119,13 @@ impl SnapshotStore {
         let (unfinished, named): (Vec<_>, Vec<_>) =
             env.disk.list(&dir)?.into_iter().partition(|n| is_unfinished(n));
         env.disk.run(unfinished.iter().map(|n| Op::Remove { path: dir.join(n) }).collect())?;
-        if !named.is_empty() && !is_injected(Bug::FoundSnapshotNotSynced) {
+
+        let mut needs_sync = !named.is_empty();
+        inject!(FoundSnapshotNotSynced => needs_sync = false);
+        if needs_sync {
             env.disk.run(vec![Op::SyncDir { path: dir.clone() }])?;
         }
+
         Ok(Self {
             env: env.clone(),
             dir,
@@ -146,9 +156,13 @@ impl SnapshotStore {
     pub(crate) fn newest_file(&self) -> io::Result<Option<SnapshotFile>> {
         let names = self.env.disk.list(&self.dir)?;
         let Some(name) = names.iter().rfind(|n| n.ends_with(".snap")) else { return Ok(None) };
+        self.file_named(name).map(Some)
+    }
+
+    fn file_named(&self, name: &str) -> io::Result<SnapshotFile> {
         let path: Arc<Path> = self.dir.join(name).into();
         let bytes = self.env.disk.len(&path)?.ok_or(io::ErrorKind::NotFound)?;
-        Ok(Some(SnapshotFile { path, bytes }))
+        Ok(SnapshotFile { path, bytes })
     }
 
     /// The last index of the newest snapshot according to its name, or 0.
@@ -165,6 +179,7 @@ impl SnapshotStore {
 
     /// Whether the state comes from another replica, and would share a divergence of that one.
     pub(crate) fn is_unconfirmed_copy(&self) -> bool {
+        // After an error the file may exist.
         !matches!(self.env.disk.len(&self.dir.join(COPIED_FILE)), Ok(None))
     }
 
@@ -207,9 +222,7 @@ impl SnapshotStore {
     pub(crate) fn all(&self) -> io::Result<Vec<(SnapshotMeta, SnapshotFile)>> {
         let names = self.env.disk.list(&self.dir)?.into_iter().filter(|n| n.ends_with(".snap"));
         let open = |name: String| {
-            let path: Arc<Path> = self.dir.join(name).into();
-            let bytes = self.env.disk.len(&path)?.ok_or(io::ErrorKind::NotFound)?;
-            let file = SnapshotFile { path, bytes };
+            let file = self.file_named(&name)?;
             Ok((self.reader(&file)?.meta, file))
         };
         names.map(open).collect()
@@ -228,6 +241,7 @@ impl SnapshotStore {
     pub(crate) fn newest_with_log(&self, shard: ShardId) -> io::Result<Option<(SnapshotMeta, SnapshotFile)>> {
         let newest = self.newest()?;
         let covered = newest.as_ref().and_then(|(meta, _)| meta.last_log_id).map(|id| id.index);
+
         match self.log.state(shard).purged {
             Some((purged, _)) if covered.is_none_or(|covered| covered < purged) => {
                 let what = covered.map_or_else(
@@ -258,19 +272,26 @@ impl SnapshotStore {
         let Ok(mut names) = self.env.disk.list(&self.dir) else { return };
         names.retain(|n| n.ends_with(".snap"));
         names.truncate(names.len().saturating_sub(count));
+
+        // A takeover would rewind this node to that snapshot.
         let base = self.backlog_base();
-        names.retain(|name| base.is_none() || Self::last_entry_of(name).map(|(index, _)| index) != base);
+        if base.is_some() {
+            names.retain(|name| Self::last_entry_of(name).map(|(index, _)| index) != base);
+        }
+
         // A newer file is not known to be durable, so the log may not depend on it.
         let durable = self.expected_file().map(|(file, _)| file.path);
-        let is_disk_full = self.disk_space.verdict().pressure == DiskPressure::Severe
-            && !is_injected(Bug::HungBackupFillsDisk);
+        let mut is_disk_full = self.disk_space.verdict().pressure == DiskPressure::Severe;
+        inject!(HungBackupFillsDisk => is_disk_full = false);
         let is_needed =
             |path: &Path| self.pins.protects(path, is_disk_full) || durable.as_deref() == Some(path);
+
         let old = names.iter().map(|name| self.dir.join(name)).filter(|path| !is_needed(path));
         let mut ops = Vec::from_iter(old.map(|path| Op::Remove { path }));
         if ops.is_empty() {
             return;
         }
+
         // A file system may free the space only once the removal is durable.
         if self.disk_space.verdict().drops_older_snapshot {
             ops.push(Op::SyncDir { path: self.dir.clone() });
@@ -295,9 +316,14 @@ impl SnapshotStore {
     /// The index of the snapshot to which a takeover would rewind this node: the newest that the standby
     /// region has reached, or else the oldest that the log continues.
     fn backlog_base(&self) -> Option<u64> {
-        let standby = Some(self.standby_index.load(Ordering::Relaxed)).filter(|index| *index != u64::MAX)?;
-        let (names, purged) = (self.env.disk.list(&self.dir).ok()?, self.log.state(ShardId(0)).purged);
-        let usable = names.iter().filter_map(|name| Some(Self::last_entry_of(name)?.0));
+        let standby = self.standby_index.load(Ordering::Relaxed);
+        if standby == u64::MAX {
+            return None;
+        }
+
+        let names = self.env.disk.list(&self.dir).ok()?;
+        let purged = self.log.state(ShardId(0)).purged;
+        let usable = names.iter().filter_map(|name| Self::last_entry_of(name)).map(|(index, _)| index);
         let usable = usable.filter(|index| purged.is_none_or(|(purged, _)| *index >= purged));
         usable.clone().rfind(|index| *index <= standby).or(usable.min())
     }
@@ -329,21 +355,16 @@ impl SnapshotStore {
         let path = self.path_of(meta);
         self.received_index.store(meta.last_log_id.as_ref().map_or(0, |id| id.index), Ordering::Relaxed);
         sync_log(&self.log).await?;
-        let (tx, rx) = oneshot::channel();
+
+        // The mark precedes the rename, so that no received snapshot is taken for a confirmed one (R205).
         let ops = vec![
             Op::Create { path: self.dir.join(COPIED_FILE), len: 0 },
             Op::Close { path: self.dir.join(COPIED_FILE).into() },
             Op::Rename { from: file.path.to_path_buf(), to: path.to_path_buf() },
             Op::SyncDir { path: self.dir.clone() },
         ];
-        self.env.disk.submit(
-            Queue::Snapshot,
-            ops,
-            Box::new(|r| {
-                let _ = tx.send(r);
-            }),
-        );
-        rx.await.map_err(|_| io::Error::other("the disk was closed"))??;
+        run_in_order(&self.env, ops).await?;
+
         let file = SnapshotFile { path, bytes: file.bytes };
         self.expect(meta, &file);
         Ok(file)
@@ -353,51 +374,6 @@ impl SnapshotStore {
     fn path_of(&self, meta: &SnapshotMeta) -> Arc<Path> {
         let (term, index) = meta.last_log_id.as_ref().map_or((0, 0), |id| (term_of(id), id.index));
         self.dir.join(format!("{index:016x}-{term:016x}.snap")).into()
-    }
-
-    /// Starts writing a snapshot of this replica's state.
-    pub(crate) fn create(&self, meta: &SnapshotMeta) -> Writer {
-        let mut head = BytesMut::new();
-        head.put_slice(MAGIC);
-        put_chunk(&mut head, &v5::encode(meta));
-        let mut writer = self.writer(meta, self.path_of(meta));
-        writer.submit(head.freeze());
-        writer
-    }
-
-    /// Starts receiving a snapshot file from a leader. The bytes are verified as they arrive, and only
-    /// [`Self::publish`] gives the file its final name.
-    pub(crate) fn receive(&self, meta: &SnapshotMeta) -> (Writer, Verifier) {
-        let n = self.unique.fetch_add(1, Ordering::Relaxed);
-        // The next startup removes files with this suffix.
-        let path: Arc<Path> = self.dir.join(format!("received-{n}.part.tmp")).into();
-        (self.writer(meta, path), Verifier::default())
-    }
-
-    fn writer(&self, meta: &SnapshotMeta, path: Arc<Path>) -> Writer {
-        let (term, index) = meta.last_log_id.as_ref().map_or((0, 0), |id| (term_of(id), id.index));
-        let n = self.unique.fetch_add(1, Ordering::Relaxed);
-        let tmp: Arc<Path> = self.dir.join(format!("{term:016x}-{index:016x}-{n}.tmp")).into();
-        let writer = Writer {
-            env: self.env.clone(),
-            dir: self.dir.clone(),
-            log: self.log.clone(),
-            tmp: tmp.clone(),
-            path,
-            offset: 0,
-            synced: 0,
-            capacity: Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX)),
-            pause: SyncPause::default(),
-            failed: Arc::default(),
-            space: SnapshotSpace::new(self.disk_space.clone()),
-            finished: false,
-        };
-        // The directory may have been deleted.
-        if matches!(self.env.disk.len(&self.dir), Ok(None)) {
-            let _next_operation_fails = self.env.disk.create_dir(&self.dir);
-        }
-        writer.run(vec![Op::Create { path: tmp.to_path_buf(), len: 0 }], 0, None);
-        writer
     }
 
     /// Opens a snapshot for reading. Checksums are verified as it is read.
@@ -420,189 +396,21 @@ pub(crate) fn metadata_only(meta: &SnapshotMeta) -> Bytes {
 
 /// Builds the snapshot file of a state without keys.
 pub(crate) fn file_of(meta: &SnapshotMeta, state: &[u8]) -> Bytes {
-    let (mut file, meta) = (BytesMut::from(&MAGIC[..]), v5::encode(meta));
-    for chunk in [&meta[..]].into_iter().chain(state.chunks(READ_BYTES)).chain([&[][..]]) {
+    let mut file = BytesMut::from(&MAGIC[..]);
+    put_chunk(&mut file, &v5::encode(meta));
+    for chunk in state.chunks(READ_BYTES) {
         put_chunk(&mut file, chunk);
     }
+    // The end mark.
+    put_chunk(&mut file, &[]);
     file.freeze()
 }
 
+/// Appends a chunk with its length and checksum.
 fn put_chunk(out: &mut BytesMut, data: &[u8]) {
     out.put_u32_le(data.len() as u32);
     out.put_u32_le(crc32c::crc32c(data));
     out.put_slice(data);
-}
-
-/// Tracks the last fsync, after which the snapshot leaves the disk to the log for a while.
-#[derive(Default)]
-struct SyncPause {
-    begun: Option<Instant>,
-    /// The log's group commit count when the fsync started.
-    groups: u64,
-    /// When the fsync completed, or 0 while it runs.
-    done: Arc<AtomicU64>,
-}
-
-impl SyncPause {
-    /// Whether the pause is still on. `groups` is the log's current group commit count.
-    fn is_active(&self, groups: u64) -> bool {
-        let Some(begun) = self.begun.filter(|_| groups != self.groups) else { return false };
-        match self.done.load(Ordering::Relaxed) {
-            0 => false,
-            done => {
-                let done = Instant::from_nanos(done);
-                done.elapsed() < done - begun
-            }
-        }
-    }
-}
-
-/// A snapshot being written.
-pub(crate) struct Writer {
-    env: Env,
-    dir: PathBuf,
-    log: Log,
-    tmp: Arc<Path>,
-    path: Arc<Path>,
-    offset: u64,
-    synced: u64,
-    capacity: Arc<Semaphore>,
-    pause: SyncPause,
-    failed: Arc<std::sync::Mutex<Option<String>>>,
-    space: SnapshotSpace,
-    finished: bool,
-}
-
-impl Writer {
-    /// Whether another chunk may be written without waiting.
-    pub(crate) fn has_capacity(&self) -> bool {
-        self.capacity.available_permits() > IN_FLIGHT_BYTES_MAX / 2
-            && !self.pause.is_active(self.log.stats().groups)
-    }
-
-    /// Appends a chunk of state, with its length and checksum.
-    pub(crate) fn write_chunk(&mut self, data: &[u8]) {
-        let mut framed = BytesMut::with_capacity(data.len() + 8);
-        put_chunk(&mut framed, data);
-        self.submit(framed.freeze());
-    }
-
-    /// Appends raw bytes, waiting for capacity first.
-    pub(crate) async fn write(&mut self, data: Bytes) -> io::Result<()> {
-        self.wait_for_capacity().await?;
-        self.submit(data);
-        Ok(())
-    }
-
-    /// Waits until another chunk may be written.
-    pub(crate) async fn wait_for_capacity(&self) -> io::Result<()> {
-        while !self.has_capacity() {
-            quorate_env::sleep(std::time::Duration::from_millis(1)).await;
-        }
-        self.check()
-    }
-
-    /// Appends the end mark, and then calls [`Self::finish`].
-    pub(crate) async fn finish_chunks(mut self) -> io::Result<SnapshotFile> {
-        self.write_chunk(&[]);
-        self.finish().await
-    }
-
-    /// Makes the file durable and gives it its final name.
-    pub(crate) async fn finish(mut self) -> io::Result<SnapshotFile> {
-        self.wait_for(vec![Op::Sync { path: self.tmp.clone() }]).await?;
-        // A failed write does not cancel the operations queued after it. So rename the file only once all
-        // writes are known to have succeeded.
-        self.check()?;
-        sync_log(&self.log).await?;
-        self.wait_for(vec![
-            Op::Close { path: self.tmp.clone() },
-            Op::Rename { from: self.tmp.to_path_buf(), to: self.path.to_path_buf() },
-            Op::SyncDir { path: self.dir.clone() },
-        ])
-        .await?;
-        self.finished = true;
-        Ok(SnapshotFile { path: self.path.clone(), bytes: self.offset })
-    }
-
-    /// Runs operations after all earlier ones, whose results are then known too.
-    async fn wait_for(&self, ops: Vec<Op>) -> io::Result<()> {
-        let (tx, rx) = oneshot::channel();
-        let done = |result| {
-            let _ = tx.send(result);
-        };
-        self.env.disk.submit(Queue::Snapshot, ops, Box::new(done));
-        rx.await.map_err(|_| io::Error::other("the disk was closed"))?
-    }
-
-    /// Fails if an earlier write has failed.
-    pub(crate) fn check(&self) -> io::Result<()> {
-        match self.failed.lock().expect("not poisoned").clone() {
-            Some(why) => Err(io::Error::other(why)),
-            None => Ok(()),
-        }
-    }
-
-    fn submit(&mut self, data: Bytes) {
-        let len = data.len();
-        if self.check().is_err() {
-            return;
-        }
-        if !self.space.take(len as u64) {
-            let why =
-                format!("No space left on device for more than {} MB of the snapshot", self.offset >> 20);
-            self.failed.lock().expect("not poisoned").get_or_insert(why);
-            return;
-        }
-        let op = Op::Write { path: self.tmp.clone(), offset: self.offset, bufs: vec![data] };
-        self.offset += len as u64;
-        let mut ops = vec![op];
-        if self.offset - self.synced >= SYNC_BYTES {
-            self.synced = self.offset;
-            ops.push(Op::Sync { path: self.tmp.clone() });
-            self.pause = SyncPause {
-                begun: Some(Instant::now()),
-                groups: self.log.stats().groups,
-                done: Arc::default(),
-            };
-            return self.run(ops, len, Some(self.pause.done.clone()));
-        }
-        self.run(ops, len, None);
-    }
-
-    /// Submits operations. The completion time is stored in `noted`, if given.
-    fn run(&self, ops: Vec<Op>, bytes: usize, noted: Option<Arc<AtomicU64>>) {
-        let take = bytes.min(self.capacity.available_permits()) as u32;
-        if let Ok(permit) = self.capacity.try_acquire_many(take) {
-            permit.forget();
-        }
-        let (room, failed) = (self.capacity.clone(), self.failed.clone());
-        let mut charge = self.env.memory.charge(MemoryUse::Snapshots);
-        charge.set(bytes);
-        let done = move |result: io::Result<()>| {
-            drop(charge);
-            if let Some(noted) = noted {
-                noted.store(Instant::now().as_nanos(), Ordering::Relaxed);
-            }
-            room.add_permits(take as usize);
-            if let Err(e) = result {
-                failed.lock().expect("not poisoned").get_or_insert(e.to_string());
-            }
-        };
-        self.env.disk.submit(Queue::Snapshot, ops, Box::new(done));
-    }
-}
-
-impl Drop for Writer {
-    fn drop(&mut self) {
-        if !self.finished {
-            let mut ops =
-                vec![Op::Close { path: self.tmp.clone() }, Op::Remove { path: self.tmp.to_path_buf() }];
-            // See `keep_newest`.
-            ops.extend(self.check().is_err().then(|| Op::SyncDir { path: self.dir.clone() }));
-            self.env.disk.submit(Queue::Snapshot, ops, Box::new(|_| ()));
-        }
-    }
 }
 
 /// A snapshot file with its metadata.

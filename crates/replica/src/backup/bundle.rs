@@ -2,8 +2,8 @@
 //! shards to a consistent point.
 //!
 //! ```text
-//! file   MAGIC, shards u32, (index, term, horizon, bytes of the snapshot, bytes of the entries) u64 × shards, CRC-32C of all that,
-//!        (snapshot, entries) × shards
+//! file     MAGIC, shards u32, row × shards, CRC-32C of all that, (snapshot, entries) × shards
+//! row      (index, term, horizon, bytes of the snapshot, bytes of the entries) u64
 //! ```
 //!
 //! Integers are little-endian. Each snapshot is a snapshot file, byte for byte. Entries are encoded as in the
@@ -32,7 +32,7 @@ const ROW_BYTES: usize = 40;
 pub(crate) struct ShardHeader {
     /// Index and term of the last entry in the snapshot.
     pub(crate) last: (u64, u64),
-    /// See [`Base::horizon`].
+    /// No snapshot of another shard depends on entries after this index.
     pub(crate) horizon: u64,
     pub(crate) snapshot_bytes: u64,
     pub(crate) tail_bytes: u64,
@@ -47,9 +47,10 @@ pub(crate) fn encode_header(rows: &[ShardHeader]) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.put_u32_le(rows.len() as u32);
     for row in rows {
-        [row.last.0, row.last.1, row.horizon, row.snapshot_bytes, row.tail_bytes]
-            .into_iter()
-            .for_each(|n| out.put_u64_le(n));
+        let (index, term) = row.last;
+        for number in [index, term, row.horizon, row.snapshot_bytes, row.tail_bytes] {
+            out.put_u64_le(number);
+        }
     }
     out.put_u32_le(crc32c::crc32c(&out));
     out
@@ -68,25 +69,31 @@ fn rows(bytes: &[u8]) -> io::Result<Option<Vec<ShardHeader>>> {
     if bytes.len() < FRAME_BYTES {
         return Ok(None);
     }
+
     let mut rest = &bytes[MAGIC.len() - 1..];
-    let (format, known, shards) = (rest.get_u8(), MAGIC[MAGIC.len() - 1], rest.get_u32_le() as usize);
+    let format = rest.get_u8();
+    let known = MAGIC[MAGIC.len() - 1];
     if format != known {
         return Err(other_version(format!("the backup has format {format}, this version reads {known}")));
     }
+
+    let shards = rest.get_u32_le() as usize;
     if !(1..=SHARDS_MAX).contains(&shards) {
         return Err(damaged("its shard count is invalid"));
     }
     if bytes.len() < header_bytes(shards) {
         return Ok(None);
     }
+
     let row = |_| {
         let [index, term, horizon, snapshot_bytes, tail_bytes] = [(); 5].map(|()| rest.get_u64_le());
         ShardHeader { last: (index, term), horizon, snapshot_bytes, tail_bytes }
     };
     let rows: Vec<ShardHeader> = (0..shards).map(row).collect();
-    if !bytes.starts_with(&encode_header(&rows))
-        || rows.iter().any(|row| row.tail_bytes > TAIL_BYTES_MAX as u64)
-    {
+
+    // Encoding the rows again computes the checksum that the header must have.
+    let is_intact = bytes.starts_with(&encode_header(&rows));
+    if !is_intact || rows.iter().any(|row| row.tail_bytes > TAIL_BYTES_MAX as u64) {
         return Err(damaged("its header has a wrong checksum"));
     }
     Ok(Some(rows))
@@ -101,6 +108,7 @@ pub(super) fn read_header(env: &Env, file: &SnapshotFile) -> io::Result<Vec<Shar
 /// Loads one shard of a bundle. Blocks.
 pub(super) fn read(env: &Env, file: &SnapshotFile, shard: usize) -> io::Result<Base> {
     let rows = read_header(env, file)?;
+
     let after =
         |at: u64, row: &ShardHeader| at.saturating_add(row.snapshot_bytes).saturating_add(row.tail_bytes);
     let at = rows.iter().take(shard).fold(header_bytes(rows.len()) as u64, after);
@@ -108,6 +116,7 @@ pub(super) fn read(env: &Env, file: &SnapshotFile, shard: usize) -> io::Result<B
         .get(shard)
         .filter(|row| after(at, row) <= file.bytes)
         .ok_or_else(|| damaged("it ends too early"))?;
+
     let keyspace = load(Reader::open_at(env, file, at, DAMAGE_ADVICE)?)?;
     let tail = env.disk.read(&file.path, at + row.snapshot_bytes, row.tail_bytes as usize)?;
     Ok(Base { keyspace, horizon: row.horizon, tail: log_archive::entries(tail).map_err(damaged)? })
@@ -118,7 +127,9 @@ pub(super) fn read(env: &Env, file: &SnapshotFile, shard: usize) -> io::Result<B
 pub struct BackupVerifier {
     /// Buffers the header, or a shard's entries, until they are complete.
     pending: Vec<u8>,
+    /// Whether the backup is a single snapshot rather than a bundle.
     is_snapshot: bool,
+    /// Index and term of the last entry in each snapshot. Empty until the header of a bundle has been read.
     lasts: Vec<(u64, u64)>,
     /// The shards, and their byte counts, that are still expected.
     rows: VecDeque<ShardHeader>,
@@ -137,11 +148,14 @@ impl BackupVerifier {
         if !self.lasts.is_empty() {
             return self.update_shards(bytes);
         }
+
+        // The first bytes show the kind of backup.
         let begin = [&std::mem::take(&mut self.pending), bytes].concat();
         if begin.len() >= MAGIC.len() && !has_magic(&begin) {
             self.is_snapshot = true;
             return self.snapshot.check(&begin);
         }
+
         let Some(rows) = rows(&begin)? else {
             self.pending = begin;
             return Ok(());
@@ -151,16 +165,15 @@ impl BackupVerifier {
         self.update_shards(&begin[header_bytes(self.rows.len())..])
     }
 
+    /// Verifies bytes after the header of a bundle.
     fn update_shards(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let row = self.rows.front_mut().ok_or_else(|| damaged("it has extra bytes after its end"))?;
-            let [snapshot, tail] = [&mut row.snapshot_bytes, &mut row.tail_bytes].map(|left| {
-                let (taken, rest) = bytes.split_at((*left).min(bytes.len() as u64) as usize);
-                (bytes, *left) = (rest, *left - taken.len() as u64);
-                taken
-            });
+            let snapshot = take_up_to(&mut bytes, &mut row.snapshot_bytes);
+            let tail = take_up_to(&mut bytes, &mut row.tail_bytes);
             self.snapshot.check(snapshot)?;
             self.pending.extend_from_slice(tail);
+
             if row.snapshot_bytes == 0 && row.tail_bytes == 0 {
                 std::mem::take(&mut self.snapshot).finish()?;
                 log_archive::entries(std::mem::take(&mut self.pending).into()).map_err(damaged)?;
@@ -182,10 +195,17 @@ impl BackupVerifier {
     /// # Errors
     /// If it is truncated.
     pub fn finish(&self) -> io::Result<()> {
-        match self.lasts.is_empty() {
-            true => self.snapshot.finish(),
-            false if self.rows.is_empty() => Ok(()),
-            false => Err(damaged("it ends too early")),
+        if self.lasts.is_empty() {
+            return self.snapshot.finish();
         }
+        if self.rows.is_empty() { Ok(()) } else { Err(damaged("it ends too early")) }
     }
+}
+
+/// Splits at most `left` bytes off the start of `bytes`, and subtracts them from `left`.
+fn take_up_to<'a>(bytes: &mut &'a [u8], left: &mut u64) -> &'a [u8] {
+    let (taken, rest) = bytes.split_at((*left).min(bytes.len() as u64) as usize);
+    *bytes = rest;
+    *left -= taken.len() as u64;
+    taken
 }

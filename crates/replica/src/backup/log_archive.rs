@@ -11,7 +11,7 @@ use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
 use quorate_env::Env;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::SHARDS_MAX;
 use quorate_keyspace::batch::BatchReader;
 use quorate_log::Entry;
@@ -34,15 +34,20 @@ pub(crate) fn entries(mut bytes: Bytes) -> Result<VecDeque<Entry>, &'static str>
         if bytes.len() < FRAME_BYTES {
             return Err("it ends too early");
         }
-        let (len, crc) = (bytes.get_u32_le() as usize, bytes.get_u32_le());
+        let len = bytes.get_u32_le() as usize;
+        let crc = bytes.get_u32_le();
         if len < HEAD_BYTES || bytes.len() < len {
             return Err("it ends too early");
         }
+
         let mut data = bytes.split_to(len);
         if crc32c::crc32c(&data) != crc {
             return Err("an entry has a wrong checksum");
         }
-        let (index, term, kind) = (data.get_u64_le(), data.get_u64_le(), data.get_u8());
+
+        let index = data.get_u64_le();
+        let term = data.get_u64_le();
+        let kind = data.get_u8();
         found.push_back(Entry { index, term, kind, payload: data });
     }
     Ok(found)
@@ -68,10 +73,12 @@ pub struct LastEntry {
 /// If the chunk is damaged.
 pub fn verify_chunk(bytes: &[u8]) -> io::Result<Option<LastEntry>> {
     let entries = entries(Bytes::copy_from_slice(bytes)).map_err(io::Error::other)?;
+
     let time = |entry: &Entry| {
         let is_batch = entry.kind == EntryKind::Batch as u8;
         BatchReader::new(&entry.payload).ok().filter(|_| is_batch).map(|(head, _)| head.time_ms)
     };
+
     let time_ms = entries.iter().rev().find_map(time);
     let batch = entries.iter().rev().find_map(BatchId::of);
     Ok(entries.back().map(|entry| LastEntry { index: entry.index, term: entry.term, time_ms, batch }))
@@ -159,10 +166,9 @@ impl Name {
     /// Parses a file name. Returns `None` for unrelated files.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
-        let inner = name.strip_suffix(".age");
-        let (name, age) = (inner.unwrap_or(name), inner.is_some());
-        let inner = name.strip_suffix(".zst");
-        let (name, zstd) = (inner.unwrap_or(name), inner.is_some());
+        let (name, age) = strip_optional(name, ".age");
+        let (name, zstd) = strip_optional(name, ".zst");
+
         let (time, cluster, shard, entries, kind) = match name.split('.').collect::<Vec<_>>()[..] {
             [time, cluster, entries, kind] => (time, cluster, 0, entries, kind),
             [time, cluster, shard, entries, kind] => {
@@ -172,6 +178,7 @@ impl Name {
             }
             _ => return None,
         };
+
         let numbers: Vec<u64> = entries.split('-').map(|n| n.parse().ok()).collect::<Option<_>>()?;
         let (first, last, term) = match (kind, &numbers[..]) {
             ("quorate", [last, term]) if shard == 0 => (None, *last, *term),
@@ -179,6 +186,7 @@ impl Name {
             ("log", [first, last, term]) => (Some(*first), *last, *term),
             _ => return None,
         };
+
         let packing = Packing { zstd, age };
         let (time, [follows, ends]) = split_identities(time).unwrap_or((time, Default::default()));
         Some(Self {
@@ -193,6 +201,11 @@ impl Name {
             ends,
         })
     }
+}
+
+/// A name without a suffix, and whether it had that suffix.
+fn strip_optional<'a>(name: &'a str, suffix: &str) -> (&'a str, bool) {
+    name.strip_suffix(suffix).map_or((name, false), |inner| (inner, true))
 }
 
 /// Splits `TIME_FOLLOWS_ENDS`.
@@ -254,13 +267,17 @@ impl Archive {
         let mut names = files.names()?;
         names.sort_unstable();
         let (mut backups, mut logs): (Vec<Name>, Vec<Name>) = names.into_iter().partition(Name::is_backup);
-        let is_one = one.is_some();
+
+        let is_single_backup = one.is_some();
         if let Some(one) = one {
             logs.retain(|name| name.cluster == one.cluster);
             backups = vec![one];
         }
-        let has_expired = |start: Name| backups.partition_point(|name| *name < start);
-        let expired = files.log_start().map(has_expired).filter(|count| *count < backups.len());
+
+        // The backups before the start of the log are set apart, but one always remains for the log to
+        // follow.
+        let count_before = |start: Name| backups.partition_point(|name| *name < start);
+        let expired = files.log_start().map(count_before).filter(|count| *count < backups.len());
         let daily = Vec::from_iter(backups.drain(..expired.unwrap_or(0)));
 
         let refused = |why: &str| {
@@ -271,7 +288,7 @@ impl Archive {
             Some(first) if backups.iter().chain(&logs).any(|name| name.cluster != first.cluster) => {
                 refused("holds backups of several clusters")
             }
-            Some(_) => Ok(Self { env: env.clone(), files, backups, daily, logs, is_single_backup: is_one }),
+            Some(_) => Ok(Self { env: env.clone(), files, backups, daily, logs, is_single_backup }),
         }
     }
 
@@ -291,8 +308,8 @@ impl Archive {
         &self.daily
     }
 
-    /// Tells the operator which of those is closest to a state before the log. `precedes` tells whether a
-    /// backup is older than that state.
+    /// Tells the operator which backup with an expired log is closest to a state before the log. `precedes`
+    /// tells whether a backup is older than that state.
     pub(crate) fn describe_daily_backup(&self, precedes: impl Fn(&Name) -> bool) -> Option<String> {
         let closest = self.daily.iter().rfind(|name| precedes(name)).or(self.daily.first())?;
         Some(format!(
@@ -307,6 +324,7 @@ impl Archive {
         self.logs.last().map_or(1, |log| log.shard + 1)
     }
 
+    /// The log files and marks of a shard, sorted by last index.
     fn logs_of(&self, shard: usize) -> &[Name] {
         let begin = |shard| self.logs.partition_point(|log| log.shard < shard);
         &self.logs[begin(shard)..begin(shard + 1)]
@@ -320,6 +338,7 @@ impl Archive {
     /// Whether the file names prove that a backup contains no entry beyond `reached`, which has one index per
     /// shard.
     pub(crate) fn is_within(&self, backup: &Name, reached: &[u64]) -> bool {
+        // Without marks of its own, the names give only a lower bound for the other shards.
         let is_marked = reached.len() == 1
             || self.logs.iter().any(|name| name.first.is_none() && name.time == backup.time);
         is_marked && (0..self.shards()).all(|shard| reached.get(shard) >= Some(&self.last_in(backup, shard)))
@@ -390,13 +409,14 @@ impl Archive {
     /// # Errors
     /// If the file is damaged.
     pub(crate) fn read_log(&self, name: &Name, next: u64) -> io::Result<(VecDeque<Entry>, VecDeque<Entry>)> {
-        let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let path = self.files.open(name)?;
         let len = self.env.disk.len(&path)?.unwrap_or(0) as usize;
         let mut bytes = self.env.disk.read(&path, 0, len)?;
+        let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let damaged = |why: &str| {
             invalid(format!("{name} in {} is damaged: {why}. Take another copy of it", self.files.location()))
         };
+
         let (magic, format) = MAGIC.split_at(MAGIC.len() - 1);
         if !bytes.starts_with(magic) || bytes.len() < MAGIC.len() {
             return Err(damaged("it does not start like an archived log file"));
@@ -409,13 +429,17 @@ impl Archive {
             )));
         }
         bytes.advance(MAGIC.len());
+
         let (earlier, entries): (VecDeque<_>, VecDeque<_>) =
             entries(bytes).map_err(damaged)?.into_iter().partition(|entry| entry.index < next);
-        match entries.front() {
-            Some(entry) if entry.index == next => Ok((earlier, entries)),
-            None if is_injected(Bug::LogFileEndUnchecked) => Ok((earlier, entries)),
-            _ => Err(damaged("it lacks entries that it names")),
+        if entries.is_empty() {
+            inject!(LogFileEndUnchecked => return Ok((earlier, entries)));
         }
+        // A file that is cut between two entries has valid checksums.
+        if entries.front().is_none_or(|entry| entry.index != next) {
+            return Err(damaged("it lacks entries that it names"));
+        }
+        Ok((earlier, entries))
     }
 }
 

@@ -18,28 +18,34 @@ pub(crate) fn load_as(reader: Reader, is_metadata_only: Option<bool>) -> io::Res
     load_reporting(reader, is_metadata_only, |_| {})
 }
 
-/// The same. Calls `report` with the bytes that are loaded so far.
+/// Loads a snapshot of the kind `is_metadata_only`, or of either kind, and calls `report` with the bytes that
+/// are loaded so far.
 pub(crate) fn load_reporting(
     mut reader: Reader,
     is_metadata_only: Option<bool>,
     mut report: impl FnMut(u64),
 ) -> io::Result<Keyspace> {
     let file = reader.file().clone();
-    let (mut restore, mut loaded) = (Restore::new(), 0);
+    let mut restore = Restore::new();
+    let mut loaded = 0;
+
     while let Some(chunk) = reader.next_chunk()? {
         restore.push(&chunk).map_err(|e| load_error(&file, e))?;
         loaded += chunk.len() as u64;
         report(loaded);
     }
+
     finish(restore, &file, is_metadata_only)
 }
 
+/// Builds the keyspace after the last chunk, and checks that it is of the required kind, if there is one.
 pub(crate) fn finish(
     restore: Restore,
     file: &SnapshotFile,
     is_metadata_only: Option<bool>,
 ) -> io::Result<Keyspace> {
     let keyspace = restore.finish().map_err(|e| load_error(file, e))?;
+
     if let Some(is_metadata_only) = is_metadata_only
         && keyspace.is_metadata_only() != is_metadata_only
     {

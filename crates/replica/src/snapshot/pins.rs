@@ -20,7 +20,10 @@ struct Readers {
 }
 
 /// Keeps a snapshot on disk while it lives, unless the disk is full and its reader hangs.
-pub(crate) struct Pin(Pins, Arc<Path>);
+pub(crate) struct Pin {
+    pins: Pins,
+    path: Arc<Path>,
+}
 
 impl Pins {
     fn files(&self) -> MutexGuard<'_, BTreeMap<Arc<Path>, Readers>> {
@@ -31,7 +34,7 @@ impl Pins {
         let mut files = self.files();
         let count = files.get(path).map_or(0, |readers| readers.count) + 1;
         files.insert(path.clone(), Readers { count, last_read: Instant::now() });
-        Pin(self.clone(), path.clone())
+        Pin { pins: self.clone(), path: path.clone() }
     }
 
     pub(super) fn note_read(&self, path: &Path) {
@@ -51,14 +54,15 @@ impl Pins {
 impl Pin {
     /// Records that the reader makes progress.
     pub(crate) fn note_read(&self) {
-        self.0.note_read(&self.1);
+        self.pins.note_read(&self.path);
     }
 }
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        let mut files = self.0.files();
-        if let Some(readers) = files.get_mut(&self.1) {
+        let mut files = self.pins.files();
+        debug_assert!(files.contains_key(&self.path), "a file stays pinned until its last pin is dropped");
+        if let Some(readers) = files.get_mut(&self.path) {
             readers.count -= 1;
         }
         files.retain(|_, readers| readers.count > 0);

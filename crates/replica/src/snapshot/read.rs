@@ -2,10 +2,10 @@
 
 use std::io;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use quorate_env::Env;
 
-use super::{CHUNK_BYTES_MAX, MAGIC, READ_BYTES, SnapshotFile};
+use super::{CHUNK_BYTES_MAX, CHUNK_HEADER_BYTES, MAGIC, READ_BYTES, SnapshotFile};
 use crate::codec::unsupported_version::other_version;
 use crate::codec::v5;
 use crate::types::SnapshotMeta;
@@ -24,11 +24,29 @@ fn check_format(magic: &[u8], what: impl Fn() -> String) -> io::Result<()> {
     }
 }
 
+/// What precedes the data of a chunk.
+struct ChunkHeader {
+    len: usize,
+    crc: u32,
+}
+
+impl ChunkHeader {
+    /// `bytes` has at least [`CHUNK_HEADER_BYTES`].
+    fn parse(mut bytes: &[u8]) -> Self {
+        let len = bytes.get_u32_le() as usize;
+        let crc = bytes.get_u32_le();
+        Self { len, crc }
+    }
+}
+
 /// Verifies a snapshot file while it is streamed.
 #[derive(Default)]
 pub(crate) struct Verifier {
+    /// The bytes that do not form a whole chunk yet.
     buf: BytesMut,
+    /// Whether the magic has been verified.
     begun: bool,
+    /// Whether the end mark has been verified. Nothing may follow it.
     ended: bool,
 }
 
@@ -36,6 +54,7 @@ impl Verifier {
     /// Verifies the next bytes. An error means that the sender's file is damaged.
     pub(crate) fn check(&mut self, data: &[u8]) -> io::Result<()> {
         self.buf.extend_from_slice(data);
+
         if !self.begun && self.buf.len() >= MAGIC.len() {
             let magic = self.buf.split_to(MAGIC.len());
             check_format(&magic, || "the received snapshot".to_owned())?;
@@ -44,17 +63,18 @@ impl Verifier {
             }
             self.begun = true;
         }
-        while self.begun && self.buf.len() >= 8 {
-            let len = u32::from_le_bytes(self.buf[..4].try_into().expect("four bytes")) as usize;
-            let crc = u32::from_le_bytes(self.buf[4..8].try_into().expect("four bytes"));
+
+        while self.begun && self.buf.len() >= CHUNK_HEADER_BYTES {
+            let ChunkHeader { len, crc } = ChunkHeader::parse(&self.buf);
             if self.ended || len > CHUNK_BYTES_MAX {
                 return Err(damaged_in_transfer());
             }
-            if self.buf.len() < 8 + len {
+            if self.buf.len() < CHUNK_HEADER_BYTES + len {
                 break;
             }
-            let chunk = self.buf.split_to(8 + len);
-            if crc32c::crc32c(&chunk[8..]) != crc {
+
+            let chunk = self.buf.split_to(CHUNK_HEADER_BYTES + len);
+            if crc32c::crc32c(&chunk[CHUNK_HEADER_BYTES..]) != crc {
                 return Err(damaged_in_transfer());
             }
             self.ended = len == 0;
@@ -97,7 +117,7 @@ impl Reader {
         offset: u64,
         advice: &'static str,
     ) -> io::Result<Self> {
-        let mut r = Self {
+        let mut reader = Self {
             env: env.clone(),
             file: file.clone(),
             offset,
@@ -105,16 +125,19 @@ impl Reader {
             advice,
             meta: SnapshotMeta { last_log_id: None, last_membership: Default::default() },
         };
-        let magic = r.take(MAGIC.len())?;
+
+        let magic = reader.take(MAGIC.len())?;
         check_format(&magic, || format!("snapshot {}", file.path.display()))?;
         if magic != MAGIC.as_slice() {
-            return Err(r.damaged("it does not start like a snapshot"));
+            return Err(reader.damaged("it does not start like a snapshot"));
         }
-        let meta = r.next_chunk()?.ok_or_else(|| r.damaged("it has no metadata"))?;
-        r.meta = v5::decode(&meta).map_err(|e| {
+
+        let meta = reader.next_chunk()?.ok_or_else(|| reader.damaged("it has no metadata"))?;
+        // The checksum is valid, so metadata that cannot be decoded is not damage.
+        reader.meta = v5::decode(&meta).map_err(|e| {
             other_version(format!("the metadata of snapshot {} cannot be decoded ({e})", file.path.display()))
         })?;
-        Ok(r)
+        Ok(reader)
     }
 
     /// The file that is being read.
@@ -124,12 +147,12 @@ impl Reader {
 
     /// The next chunk, or `None` at the end mark.
     pub(crate) fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
-        let head = self.take(8)?;
-        let len = u32::from_le_bytes(head[..4].try_into().expect("four bytes")) as usize;
-        let crc = u32::from_le_bytes(head[4..].try_into().expect("four bytes"));
+        let header = self.take(CHUNK_HEADER_BYTES)?;
+        let ChunkHeader { len, crc } = ChunkHeader::parse(&header);
         if len > CHUNK_BYTES_MAX {
             return Err(self.damaged("a chunk has an invalid length"));
         }
+
         let data = self.take(len)?;
         if crc32c::crc32c(&data) != crc {
             return Err(self.damaged("a chunk has a wrong checksum"));
@@ -151,7 +174,8 @@ impl Reader {
 
     fn damaged(&self, why: &str) -> io::Error {
         let at = self.offset - self.buf.len() as u64;
-        let (path, advice) = (self.file.path.display(), self.advice);
+        let path = self.file.path.display();
+        let advice = self.advice;
         let separator = if advice.is_empty() { "" } else { ". " };
         let text = format!("snapshot {path} is damaged near offset {at}: {why}{separator}{advice}");
         io::Error::new(io::ErrorKind::InvalidData, text)
