@@ -6,6 +6,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `monitor` | the leader's reports, the backlog, and the lease of the primary region |
+//! | `wait` | `QUORATE REGION WAIT`: confirms that the standby has an entry on disk |
 //! | `switchover` | makes the standby the primary without loss; removes a region |
 //! | `takeover` | makes the standby the primary when the primary is gone |
 //! | `arbiter` | the client of the arbiter |
@@ -14,6 +15,7 @@ mod arbiter;
 mod monitor;
 mod switchover;
 mod takeover;
+mod wait;
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -21,7 +23,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_env::{Env, Instant, clock};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::level::behaviour;
 use quorate_replica::{
     Member, NodeId, Outcome, RaftView, RegionRequest, RegionResponse, Role, StandbyReport,
@@ -39,6 +41,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node that joins the standby region waits until the others there have stored the latest
 /// membership.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_millis(500);
+const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest name of a region.
 const NAME_BYTES_MAX: usize = 63;
 
@@ -175,18 +178,23 @@ impl Inner {
     /// single-server membership change of Raft, the two overlap only if each node is added after a majority
     /// has stored the previous change.
     pub(crate) async fn check_standby_may_grow(&self, member: &Member) -> Result<(), String> {
+        inject!(TakeoverTrustsLocalMembers => return Ok(()));
+
         let began = Instant::now();
         loop {
-            let (view, index) = (self.consensus().view(), self.consensus().membership_index());
+            let view = self.consensus().view();
+            let index = self.consensus().membership_index();
             let nodes = data_nodes(&view, &member.region);
+
             let grows = member.role == Role::Data && standby_name(&view) == Some(&member.region);
-            let lacking = Vec::from_iter(nodes.iter().filter(|id| view.matched.get(id) < Some(&index)));
             // Every majority of two nodes includes the first one.
-            if !grows
-                || nodes.len() < 2
-                || lacking.len() * 2 < nodes.len()
-                || is_injected(Bug::TakeoverTrustsLocalMembers)
-            {
+            if !grows || nodes.len() < 2 {
+                return Ok(());
+            }
+
+            let lacking = Vec::from_iter(nodes.iter().filter(|id| view.matched.get(id) < Some(&index)));
+            let has_majority_stored = lacking.len() * 2 < nodes.len();
+            if has_majority_stored {
                 return Ok(());
             }
             if began.elapsed() > MEMBERSHIP_TIMEOUT {
@@ -196,45 +204,63 @@ impl Inner {
                      REMOVE"
                 ));
             }
-            clock::sleep(Duration::from_millis(20)).await;
+            clock::sleep(MEMBERSHIP_POLL_INTERVAL).await;
         }
     }
 
     /// Why a node cannot join with its region, if it cannot.
     pub(crate) fn region_refusal(&self, view: &RaftView, member: &Member) -> Option<Outcome> {
-        let (names, region) = (names(view), &*member.region);
+        let names = names(view);
+        let region = &*member.region;
         let are_all_named = view.members.values().all(|member| !member.region.is_empty());
         let listed = Vec::from_iter(names.iter().copied()).join(" and ");
-        let why = match region {
-            "" if are_all_named => {
-                format!("the nodes of this cluster have a region ({listed}): start this one with --region")
-            }
-            _ if region.is_empty() || names.contains(region) => return None,
-            _ if !behaviour(self.consensus().level()).supports_regions => {
-                return Some(Outcome::Failed(
-                    "regions need a newer cluster version: see QUORATE UPGRADE".to_owned(),
-                ));
-            }
-            _ if !are_all_named => {
-                return Some(Outcome::Failed(
-                    "the cluster's nodes have no region yet: restart each of them with --region".to_owned(),
-                ));
-            }
-            _ if names.len() > 1 => format!("a cluster has at most two regions, and this one has {listed}"),
-            _ if self.health.is_active_active.load(Ordering::Relaxed) => format!(
-                "an active-active region cannot have a standby: start this node with --region {listed}"
-            ),
-            _ if self.consensus().log().shards().len() > 1 => {
-                format!("a standby region needs {NEEDS_ONE_LOG}")
-            }
-            _ if self.regions.config.wants_several_logs() => {
-                "a standby region needs a cluster with one log: set shard-logs shared and shard-placement \
-                 everywhere"
-                    .to_owned()
-            }
-            _ => return None,
-        };
-        Some(Outcome::Refused(why))
+
+        if region.is_empty() && are_all_named {
+            return Some(Outcome::Refused(format!(
+                "the nodes of this cluster have a region ({listed}): start this one with --region"
+            )));
+        }
+        if region.is_empty() || names.contains(region) {
+            return None;
+        }
+
+        // The node would be the first one of a new region.
+        if !behaviour(self.consensus().level()).supports_regions {
+            return Some(Outcome::Failed(
+                "regions need a newer cluster version: see QUORATE UPGRADE".to_owned(),
+            ));
+        }
+        if !are_all_named {
+            return Some(Outcome::Failed(
+                "the cluster's nodes have no region yet: restart each of them with --region".to_owned(),
+            ));
+        }
+        if names.len() > 1 {
+            return Some(Outcome::Refused(format!(
+                "a cluster has at most two regions, and this one has {listed}"
+            )));
+        }
+        self.check_may_have_standby(&listed).err().map(Outcome::Refused)
+    }
+
+    /// Checks that this cluster, whose only region is `primary`, can get a standby region.
+    fn check_may_have_standby(&self, primary: &str) -> Result<(), String> {
+        if self.health.is_active_active.load(Ordering::Relaxed) {
+            return Err(format!(
+                "an active-active region cannot have a standby: start this node with --region {primary}"
+            ));
+        }
+
+        // The standby's prefixes of several logs would not form one moment.
+        if self.consensus().log().shards().len() > 1 {
+            return Err(format!("a standby region needs {NEEDS_ONE_LOG}"));
+        }
+        if self.regions.config.wants_several_logs() {
+            return Err("a standby region needs a cluster with one log: set shard-logs shared and \
+                 shard-placement everywhere"
+                .to_owned());
+        }
+        Ok(())
     }
 }
 
@@ -256,6 +282,7 @@ impl Cluster {
     /// Starts the tasks that concern regions.
     pub(crate) fn spawn_region_tasks(&self) {
         if self.inner.regions.has_arbiter() {
+            // The node starts with an expired lease, because the other region may have taken over.
             self.consensus().set_region_lease(Some(Instant::now()));
             tokio::spawn(self.clone().take_over_when_silent());
         }
@@ -271,9 +298,11 @@ impl Cluster {
     /// The regions, by name. Empty if no member has one.
     #[must_use]
     pub fn regions(&self) -> Vec<RegionStatus> {
-        let (view, liveness) = (self.consensus().view(), self.liveness());
+        let view = self.consensus().view();
+        let liveness = self.liveness();
         let now_ms = self.consensus().clock().now_ms();
         let lag = |until_ms: u64| (until_ms > 0).then(|| now_ms.saturating_sub(until_ms));
+
         let status = |name: &str| {
             let nodes = liveness.members.values().filter(|node| node.member.region == name);
             let is_primary = standby_name(&view) != Some(name);
@@ -298,24 +327,26 @@ impl Cluster {
             return None;
         }
         let standby = self.regions().into_iter().find(|region| !region.is_primary)?;
-        let (name, most) = (&standby.name, self.inner.regions.config.region_loss_max());
-        let has_started = self.inner.regions.heard().report.is_some();
+        let name = &standby.name;
+        let loss_max = self.inner.regions.config.region_loss_max();
+        let has_report = self.inner.regions.heard().report.is_some();
+
         let is_down = |node: &&crate::MemberLiveness| node.is_down && node.member.region == *name;
-        match self.liveness().members.values().filter(is_down).count() {
-            0 if has_started
-                && standby.stored_ms.is_none_or(|ms| u128::from(ms) > most.as_millis().max(1000)) =>
-            {
-                Some(format!(
-                    "the standby region {name} lags by more than region-loss-max: a takeover would lose more \
-                     writes. See QUORATE REGION"
-                ))
-            }
-            0 => None,
-            down => Some(format!(
+        let down = self.liveness().members.values().filter(is_down).count();
+        if down > 0 {
+            return Some(format!(
                 "no answer from {down} of the {} nodes of the standby region {name}",
                 standby.nodes
-            )),
+            ));
         }
+
+        let lags = standby.stored_ms.is_none_or(|ms| u128::from(ms) > loss_max.as_millis().max(1000));
+        (has_report && lags).then(|| {
+            format!(
+                "the standby region {name} lags by more than region-loss-max: a takeover would lose more \
+                 writes. See QUORATE REGION"
+            )
+        })
     }
 }
 

@@ -47,13 +47,12 @@ impl Cluster {
         check_known(&self.consensus().view(), region)?;
         let began = Instant::now();
         self.ask_leader(RegionRequest::Switch(region.to_owned()), SWITCH_TIMEOUT).await?;
+
         loop {
             let view = self.consensus().view();
             let leader = view.leader.and_then(|id| view.members.get(&id));
-            if leader.is_some_and(|leader| leader.region == region)
-                && !view.joint
-                && self.consensus().is_current().await
-            {
+            let has_switched = leader.is_some_and(|leader| leader.region == region) && !view.joint;
+            if has_switched && self.consensus().is_current().await {
                 return Ok(format!("{region} is the primary region"));
             }
             if began.elapsed() > SWITCH_TIMEOUT {
@@ -75,6 +74,7 @@ impl Cluster {
         if !self.consensus().is_current().await && !self.consensus().view().is_leader {
             return Err("nothing was changed: this node does not reach a leader that serves".to_owned());
         }
+
         let view = self.consensus().view();
         check_known(&view, region)?;
         if standby_name(&view) != Some(region) {
@@ -83,6 +83,7 @@ impl Cluster {
         if view.is_standby(self.node_id()) {
             return Err("send this command to a node of the primary region".to_owned());
         }
+
         for (id, _) in view.members.iter().filter(|(_, member)| member.region == region) {
             if let Outcome::Failed(why) | Outcome::Refused(why) = self.admin(Admin::Remove(*id)).await {
                 return Err(why);
@@ -100,15 +101,19 @@ impl Inner {
         if view.joint {
             return Err("another change of the voters is under way: try again when it is done".to_owned());
         }
+
         // QUORATE RECOVER may have left voters in both regions.
         if view.voters.iter().any(|id| view.members[id].region != region) {
             let voters = self.caught_up_voters(&view, region).await?;
             tracing::warn!(region, ?voters, "switchover: the standby region becomes the primary");
             self.consensus().set_voters(voters).await?;
         }
+
         if !self.consensus().view().is_standby(self.consensus().identity().node_id()) {
             return Ok(());
         }
+
+        // This leader has no vote any more, so writes wait until one of the new voters leads.
         match self.transfer(None).await {
             // The new voters may have elected one of themselves first.
             Outcome::Failed(why) if self.consensus().view().is_leader => Err(why),
@@ -118,10 +123,14 @@ impl Inner {
 
     /// An odd number of the region's nodes, up to `replication-factor`, of which a majority has caught up.
     async fn caught_up_voters(&self, start: &RaftView, region: &str) -> Result<Vec<NodeId>, String> {
-        let (mut nodes, began) = (data_nodes(start, region), Instant::now());
+        let mut nodes = data_nodes(start, region);
+        let began = Instant::now();
+        // Rounds down to an odd number, and is at least 1.
         let count = nodes.len().min(self.replication_factor()).saturating_sub(1) | 1;
+
         loop {
             let matched = self.consensus().view().matched;
+            // A node that has the entries may have failed since, so it must also answer during this wait.
             let has_caught_up = |id: &NodeId| {
                 matched.get(id).is_some_and(|index| *index >= start.last)
                     && self.consensus().has_heard(*id, began.elapsed())
@@ -132,6 +141,7 @@ impl Inner {
                 nodes.truncate(count);
                 return Ok(nodes);
             }
+
             if began.elapsed() > CATCH_UP_TIMEOUT {
                 return Err(format!(
                     "nothing was changed: only {caught_up} of the {} data nodes of {region} respond and lag \
