@@ -2,12 +2,13 @@
 //! answers with its own, so one connection in either direction is enough to fence the node with the earlier
 //! timeline (R160, R194).
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock, wall_ms};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::fork_term_at;
 use quorate_replica::{Announcement, Identity, Lineage, NodeReport, RaftView, Timeline, Transition};
 use tokio::task::JoinSet;
@@ -23,7 +24,9 @@ const TAKEOVER_INTERVAL: Duration = Duration::from_millis(50);
 const REFUSED_INTERVAL: Duration = Duration::from_secs(60);
 /// For this long after a fork, the nodes call the addresses of former members.
 const FORMER_MEMBERS_MS: u64 = 30 * 86_400_000;
+/// A node stores no further address of a former member once it has this many.
 const FORMER_ADDRESSES_MAX: usize = 128;
+/// A node remembers this many callers that its log does not list.
 const UNLISTED_MAX: usize = 64;
 
 /// The addresses at which nodes of earlier timelines may return.
@@ -45,13 +48,22 @@ pub(super) fn choose(
     other: &Announcement,
     is_member_address: bool,
 ) -> Option<Transition> {
-    match identity.transition_to(other.cluster, &other.timeline, is_member_address)? {
-        // A node that has just joined is no member of any fork, and has nothing to drop.
-        _ if log.is_empty && other.cluster == identity.cluster() => Some(Transition::Rewind),
+    let transition = identity.transition_to(other.cluster, &other.timeline, is_member_address)?;
+
+    // A node that has just joined is no member of any fork, and has nothing to drop.
+    if log.is_empty && other.cluster == identity.cluster() {
+        return Some(Transition::Rewind);
+    }
+
+    match transition {
+        Transition::Continue => Some(Transition::Continue),
         // The ancestry of a timeline covers only log 0.
         Transition::Rewind if log.has_several => Some(Transition::Stop),
-        Transition::Stop if is_injected(Bug::RecoveryFencesNobody) => None,
-        transition => Some(transition),
+        Transition::Rewind => Some(Transition::Rewind),
+        Transition::Stop => {
+            inject!(RecoveryFencesNobody => return None);
+            Some(Transition::Stop)
+        }
     }
 }
 
@@ -60,8 +72,8 @@ pub(super) fn learn_lineage(identity: &Identity, other: &Announcement) -> io::Re
     let is_same_cluster = other.cluster == identity.cluster();
     identity.update_timeline(|own| {
         if is_same_cluster && own.term == other.timeline.term && own.lineage == Lineage::default() {
-            (own.lineage, own.ancestry) =
-                (other.timeline.lineage.inherited(), other.timeline.ancestry.clone());
+            own.lineage = other.timeline.lineage.inherited();
+            own.ancestry = other.timeline.ancestry.clone();
         }
     })
 }
@@ -70,27 +82,35 @@ pub(super) fn learn_lineage(identity: &Identity, other: &Announcement) -> io::Re
 pub(super) fn stop_for_good(identity: &Identity, later: &Announcement) -> io::Result<()> {
     tracing::error!("the node at {} is on a later timeline, of which this node is not a member", later.bus);
     identity.update_timeline(|own| {
-        (own.is_fenced, own.superseded_by) = (true, Some(later.timeline.ancestry.clone()))
+        own.is_fenced = true;
+        own.superseded_by = Some(later.timeline.ancestry.clone());
     })
 }
 
 impl Inner {
     /// Acts on a caller's announcement, and returns this node's report.
     pub(crate) async fn handle_announcement(&self, other: &Announcement) -> NodeReport {
-        if other.cluster == self.consensus().identity().cluster()
-            && !other.bus.is_empty()
-            && !self.is_member_address(&other.bus)
-        {
-            let mut unlisted = self.timelines.unlisted.lock().expect("not poisoned");
-            unlisted.retain(|bus| *bus != other.bus);
-            unlisted.push_front(other.bus.clone());
-            unlisted.truncate(UNLISTED_MAX);
-        }
+        self.remember_if_unlisted(other);
         self.remember_members_of(other, &other.timeline.peers);
         self.observe(other).await;
         self.own_report().await
     }
 
+    /// Remembers a caller of this cluster that the local log does not list. It may have a more recent log, so
+    /// a survey must ask it (R197).
+    fn remember_if_unlisted(&self, other: &Announcement) {
+        let is_same_cluster = other.cluster == self.consensus().identity().cluster();
+        if !is_same_cluster || other.bus.is_empty() || self.is_member_address(&other.bus) {
+            return;
+        }
+
+        let mut unlisted = self.timelines.unlisted.lock().expect("not poisoned");
+        unlisted.retain(|bus| *bus != other.bus);
+        unlisted.push_front(other.bus.clone());
+        unlisted.truncate(UNLISTED_MAX);
+    }
+
+    /// This node's report on log 0. Its term is the highest of all logs, because a fork must exceed each.
     pub(super) async fn own_report(&self) -> NodeReport {
         let mut report = self.consensus().node_report().await;
         report.term = self.shards.open().iter().map(|log| log.view().term).fold(report.term, u64::max);
@@ -101,6 +121,7 @@ impl Inner {
     /// Exchanges timelines with the node at `bus`, and returns its report.
     pub(super) async fn announce_to(&self, bus: &str, limit: Duration) -> io::Result<NodeReport> {
         let report = self.consensus().timeline_client().announce(&self.timelines.bus, bus, limit).await?;
+
         let members = Vec::from_iter(report.members.values().map(|member| member.bus.clone()));
         self.remember_members_of(&report.announcement, &members);
         self.observe(&report.announcement).await;
@@ -130,31 +151,37 @@ impl Inner {
     /// Follows the other node's timeline if it is a later one, or fences this node.
     async fn observe(&self, other: &Announcement) {
         let _one = self.timelines.transition.lock().await;
+        let identity = self.consensus().identity();
+
         if let Err(error) = self.follow(other).await {
             // This node must not serve beside the other one, whatever its disk does.
             tracing::error!(%error, "cannot store the timeline of this node");
             let is_member_address = self.is_member_address(&other.bus);
-            if self
-                .consensus()
-                .identity()
-                .transition_to(other.cluster, &other.timeline, is_member_address)
-                .is_some()
-            {
+            if identity.transition_to(other.cluster, &other.timeline, is_member_address).is_some() {
                 self.timelines.fenced.notify_one();
             }
         }
-        if self.consensus().identity().timeline().is_fenced {
+
+        if identity.timeline().is_fenced {
             self.timelines.fenced.notify_one();
         }
     }
 
+    /// Makes the transition to the other node's timeline, if that is a later one. The caller holds the lock
+    /// `transition`, and stops the node if it is fenced afterwards.
     async fn follow(&self, other: &Announcement) -> io::Result<()> {
-        let (consensus, identity, later) = (self.consensus(), self.consensus().identity(), &other.timeline);
+        debug_assert!(self.timelines.transition.try_lock().is_err(), "transitions happen one at a time");
+        let consensus = self.consensus();
+        let identity = consensus.identity();
         let own = identity.timeline();
+        let later = &other.timeline;
+
+        // The promised takeover may still start, and relies on this node's log as it was reported.
         let breaks_promise = other.cluster == identity.cluster() && later.term < own.promised;
-        if own.is_fenced || breaks_promise && !self.regions.has_promise_expired() {
+        if own.is_fenced || (breaks_promise && !self.regions.has_promise_expired()) {
             return Ok(());
         }
+
         let log = OwnLog {
             is_empty: consensus.view().members.is_empty(),
             has_several: consensus.log().shards().len() > 1,
@@ -163,19 +190,28 @@ impl Inner {
             None => return learn_lineage(identity, other),
             Some(Transition::Stop) => return stop_for_good(identity, other),
             Some(Transition::Continue) => identity.update_timeline(|own| own.continue_on(later))?,
-            Some(Transition::Rewind) if consensus.follow_timeline(later).await? => {}
             Some(Transition::Rewind) => {
-                // After its restart this node must find that timeline, whose nodes its own log may not list.
-                let peers =
-                    own.peers.iter().chain(&later.peers).chain([&other.bus]).filter(|bus| !bus.is_empty());
-                return identity
-                    .update_timeline(|own| own.peers = Vec::from_iter(BTreeSet::from_iter(peers.cloned())));
+                // A running node cannot drop entries. If it has to, it is fenced and rewinds at its next
+                // start.
+                let has_followed = consensus.follow_timeline(later).await?;
+                if !has_followed {
+                    return remember_peers_of(identity, &own, other);
+                }
             }
         }
+
         tracing::warn!(timeline = later.number(), "following a later timeline");
         self.timelines.changed.notify_one();
         Ok(())
     }
+}
+
+/// Stores the addresses of a later timeline beside those of `own`. After its restart this node must find that
+/// timeline, whose nodes its own log may not list.
+fn remember_peers_of(identity: &Identity, own: &Timeline, later: &Announcement) -> io::Result<()> {
+    let peers = own.peers.iter().chain(&later.timeline.peers).chain([&later.bus]);
+    let distinct = BTreeSet::from_iter(peers.filter(|bus| !bus.is_empty()).cloned());
+    identity.update_timeline(|own| own.peers = Vec::from_iter(distinct))
 }
 
 impl Cluster {
@@ -185,27 +221,35 @@ impl Cluster {
         Fenced
     }
 
-    /// Runs as long as the node.
+    /// Announces this node's timeline to the nodes that may be on another one, and completes this node's part
+    /// in a fork. Runs as long as the node.
     pub(crate) async fn follow_timelines(self) {
+        let mut calls = JoinSet::new();
         // When each address may be called again. `None` while a call is in flight.
-        let (mut calls, mut due) = (JoinSet::new(), BTreeMap::<String, Option<Instant>>::new());
+        let mut due = BTreeMap::<String, Option<Instant>>::new();
         loop {
             let view = self.consensus().view();
-            if let Err(error) = self.record_progress(&view).and(self.expire_promise().await) {
+            let recorded = self.record_progress(&view);
+            let expired = self.expire_promise().await;
+            if let Err(error) = recorded.and(expired) {
                 tracing::error!(%error, "cannot store the timeline of this node");
             }
+
+            // Each address has at most one call in flight, and a silent one delays no other.
             let own = self.consensus().identity().timeline();
             while let Some(call) = calls.try_join_next() {
                 due.extend(call);
             }
             due.retain(|_, due| due.is_none_or(|at| at > Instant::now()));
             for bus in self.addresses_to_call(&own, &view) {
-                due.entry(bus.clone()).or_insert_with(|| {
+                if let Entry::Vacant(entry) = due.entry(bus.clone()) {
                     calls.spawn(self.clone().call(bus));
-                    None
-                });
+                    entry.insert(None);
+                }
             }
+
             self.elect_on_timeline(&own).await;
+
             let pause = if own.is_detached() || !own.is_final() { TAKEOVER_INTERVAL } else { INTERVAL };
             let _early = clock::timeout(pause, self.inner.timelines.changed.notified()).await;
         }
@@ -215,42 +259,57 @@ impl Cluster {
     async fn call(self, bus: String) -> (String, Option<Instant>) {
         let answer = self.inner.announce_to(&bus, REQUEST_TIMEOUT).await;
         let mut is_refused = answer.is_err_and(|error| error.kind() == io::ErrorKind::Other);
+
+        // A former member has missed each later change of the secret, and must still be fenced.
         if is_refused && former_addresses(&self.consensus().identity().timeline()).any(|former| former == bus)
         {
-            let (client, own) = (self.consensus().timeline_client(), &self.inner.timelines.bus);
-            let sent = client.announce_with_retired_secret(own, &bus, REQUEST_TIMEOUT).await;
+            let client = self.consensus().timeline_client();
+            let sent =
+                client.announce_with_retired_secret(&self.inner.timelines.bus, &bus, REQUEST_TIMEOUT).await;
             is_refused = !sent.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
         }
+
         let is_stranger =
             is_refused && !self.inner.is_member_address(&bus) && !self.inner.timelines.hints.contains(&bus);
-        (bus, Some(Instant::now() + if is_stranger { REFUSED_INTERVAL } else { Duration::ZERO }))
+        let pause = if is_stranger { REFUSED_INTERVAL } else { Duration::ZERO };
+        (bus, Some(Instant::now() + pause))
     }
 
+    /// The addresses at which a node may be on another timeline.
     fn addresses_to_call(&self, own: &Timeline, view: &RaftView) -> BTreeSet<String> {
         let members = view.members.values().map(|member| member.bus.clone());
         let mut addresses = BTreeSet::from_iter(former_addresses(own).chain(members));
+
         if self.can_serve_reads() && !own.is_detached() {
             let members = self.liveness().members;
             // A silent member may have moved to an address of `--join`, and have started a timeline there.
             if members.values().any(|member| !member.is_up()) {
                 addresses.extend(self.inner.timelines.hints.iter().cloned());
             }
+
+            // Only a node of this timeline passes the handshake of a probe.
             for up in members.values().filter(|member| member.is_up()) {
                 addresses.remove(&up.member.bus);
             }
         } else {
+            // This node may be the one that was left behind, so it calls every address that it knows.
             addresses.extend(own.peers.iter().chain(&self.inner.timelines.hints).cloned());
         }
+
         addresses.remove(&self.inner.timelines.bus);
         addresses
     }
 
     /// Stores the addresses of the members, and that the entry of a takeover is committed.
     fn record_progress(&self, view: &RaftView) -> io::Result<()> {
-        let (consensus, me) = (self.consensus(), self.node_id());
+        let consensus = self.consensus();
+        let me = self.node_id();
         let committed_term = consensus.log().term_of(consensus.shard(), view.committed).unwrap_or(0);
+
         consensus.identity().update_timeline(|own| {
             own.is_committed |= own.term > 0 && committed_term >= own.term;
+
+            // A fenced node keeps the addresses of the later timeline, which its log may not list.
             if !view.members.is_empty() && !own.is_fenced {
                 let is_needed = own.rank() > 0 || names(view).len() > 1;
                 let others = view.members.iter().filter(|(id, _)| **id != me && is_needed);

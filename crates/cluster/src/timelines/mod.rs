@@ -3,7 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `follow` | exchanges timelines with missing and former members, and follows a later one |
-//! | `startup` | the same before Raft starts, when a node can rewind its log |
+//! | `startup` | exchanges timelines before Raft starts, when a node can rewind its log |
 //! | `survey` | asks all reachable nodes before an emergency command acts |
 //! | `fork` | starts a timeline that the nodes join with their logs as they are |
 

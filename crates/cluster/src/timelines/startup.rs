@@ -2,6 +2,7 @@
 //! serves nothing if it can reach the new timeline. This is also the only time at which a node can rewind its
 //! log.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,14 +33,18 @@ impl StartingNode<'_> {
     ///
     /// A silent member delays the start by `limit`, or without that by the timeout for a distant region.
     pub(crate) async fn follow(&self, limit: Option<Duration>) -> io::Result<()> {
-        let (identity, own) = (self.identity, self.identity.timeline());
+        let identity = self.identity;
+        let own = identity.timeline();
         if own.is_provisional {
             self.confirm_replacement(&own).await?;
         }
         if own.is_fenced && own.superseded_by.is_none() {
             tracing::warn!("{Fenced}: it starts as soon as a node of that timeline answers");
         }
-        let limit = limit.filter(|_| !own.is_fenced && identity.is_initialized()).unwrap_or(REQUEST_TIMEOUT);
+
+        // A fenced node cannot start without an answer, so the shorter limit would gain nothing.
+        let may_hurry = !own.is_fenced && identity.is_initialized();
+        let limit = limit.filter(|_| may_hurry).unwrap_or(REQUEST_TIMEOUT);
         while identity.timeline().superseded_by.is_none() {
             match self.find_later(limit).await? {
                 Some((later, Transition::Continue)) => {
@@ -53,6 +58,8 @@ impl StartingNode<'_> {
                 None => return Ok(()),
             }
         }
+
+        // This node never serves again. Its log stays, so a later start can list the writes if this fails.
         if let Err(error) = self.list_lost_writes().await {
             tracing::warn!(%error, "cannot list the writes that only this node has");
         }
@@ -62,18 +69,16 @@ impl StartingNode<'_> {
     /// The first start of a recovered cluster. It has no writes of its own yet, so it gives way to an old
     /// cluster that serves again.
     async fn confirm_replacement(&self, own: &Timeline) -> io::Result<()> {
-        let (client, lineage) = (TimelineClient::new(self.env, self.identity, self.secret), &own.lineage);
+        let client = TimelineClient::new(self.env, self.identity, self.secret);
+        let lineage = &own.lineage;
         let answers =
             join_all(lineage.addresses.iter().map(|to| client.announce("", to, REQUEST_TIMEOUT))).await;
+
         for report in answers.iter().flatten().filter(|report| report.has_leader) {
             let Announcement { cluster, bus, timeline } = &report.announcement;
-            if timeline
-                .lineage
-                .predecessors
-                .iter()
-                .chain([cluster])
-                .any(|id| lineage.predecessors.contains(id))
-            {
+            // The old cluster may serve under a new ID, if another directory was recovered too.
+            let mut its_clusters = timeline.lineage.predecessors.iter().chain([cluster]);
+            if its_clusters.any(|id| lineage.predecessors.contains(id)) {
                 let dir = self.identity.dir().display();
                 return Err(io::Error::other(format!(
                     "the cluster that {dir} was recovered from has come back: the node at {bus} has a \
@@ -83,6 +88,7 @@ impl StartingNode<'_> {
                 )));
             }
         }
+
         self.identity.update_timeline(|own| own.is_provisional = false)
     }
 
@@ -96,11 +102,15 @@ impl StartingNode<'_> {
             let later = Timeline { term: last_term + FORK_TERMS, ancestry, ..Timeline::default() };
             list_lost_writes(self.env, self.identity, &later).await?;
         }
+
+        // An empty ancestry records that the file is written.
         self.identity.update_timeline(|own| own.superseded_by = Some(Vec::new()))
     }
 
+    /// Whether the data directory has an open log besides log 0.
     fn has_several_logs(&self) -> io::Result<bool> {
-        let (disk, dir) = (&*self.env.disk, self.identity.dir());
+        let disk = &*self.env.disk;
+        let dir = self.identity.dir();
         let generation = stored_generation(disk, &dir.join("log"))?;
         let is_closed = |name: &String| name.parse().is_ok_and(|id| !ShardId(id).is_in(generation));
         Ok(!disk.list(&dir.join("shards"))?.iter().all(is_closed))
@@ -119,35 +129,48 @@ impl StartingNode<'_> {
 
     /// Asks the known nodes once, and returns the first later timeline.
     async fn find_later(&self, limit: Duration) -> io::Result<Option<(Announcement, Transition)>> {
-        let Self { env, identity, secret, timelines: Timelines { bus, hints, .. } } = *self;
-        let (client, own) = (TimelineClient::new(env, identity, secret), identity.timeline());
+        let identity = self.identity;
+        let client = TimelineClient::new(self.env, identity, self.secret);
+        let own = identity.timeline();
         let has_several = self.has_several_logs()?;
-        let (members, log) =
-            (client.recorded_peers(), OwnLog { is_empty: !identity.is_initialized(), has_several });
-        // A node without recorded members may have joined and got no entry yet. It decides once its log is
-        // open.
-        let uses_hints = !members.is_empty() || own.is_fenced || log.is_empty && !identity.is_founder();
-        let mut addresses = members.clone();
-        addresses.extend(former_addresses(&own).chain(hints.iter().filter(|_| uses_hints).cloned()));
-        addresses.remove(bus);
-        let mut pending =
-            FuturesUnordered::from_iter(addresses.iter().map(|to| client.announce(bus, to, limit)));
+        let members = client.recorded_peers();
+        let log = OwnLog { is_empty: !identity.is_initialized(), has_several };
+
+        let addresses = self.addresses_to_ask(&own, &log, &members);
+        let calls = addresses.iter().map(|to| client.announce(&self.timelines.bus, to, limit));
+        let mut pending = FuturesUnordered::from_iter(calls);
         while let Some(answer) = pending.next().await {
             let Ok(other) = answer.map(|report| report.announcement) else { continue };
+            let is_same_cluster = other.cluster == identity.cluster();
+            // The promised takeover may still start, and relies on this node's log as it was reported.
+            let breaks_promise = is_same_cluster && other.timeline.term < own.promised && !own.is_fenced;
+
             match choose(identity, &log, &other, members.contains(&other.bus)) {
-                Some(transition)
-                    if other.cluster != identity.cluster()
-                        || other.timeline.term >= own.promised
-                        || own.is_fenced =>
-                {
-                    return Ok(Some((other, transition)));
-                }
-                None if log.is_empty && other.cluster == identity.cluster() => {
-                    return learn_lineage(identity, &other).map(|()| None);
+                Some(transition) if !breaks_promise => return Ok(Some((other, transition))),
+                None if log.is_empty && is_same_cluster => {
+                    learn_lineage(identity, &other)?;
+                    return Ok(None);
                 }
                 _ => {}
             }
         }
         Ok(None)
+    }
+
+    /// The addresses at which a later timeline may be: those of the `members`, of former members, and of
+    /// `--join`.
+    fn addresses_to_ask(&self, own: &Timeline, log: &OwnLog, members: &BTreeSet<String>) -> BTreeSet<String> {
+        // A node without recorded members may have joined and got no entry yet. It decides once its log is
+        // open.
+        let uses_hints =
+            !members.is_empty() || own.is_fenced || (log.is_empty && !self.identity.is_founder());
+
+        let mut addresses = members.clone();
+        addresses.extend(former_addresses(own));
+        if uses_hints {
+            addresses.extend(self.timelines.hints.iter().cloned());
+        }
+        addresses.remove(&self.timelines.bus);
+        addresses
     }
 }

@@ -23,24 +23,29 @@ impl Survey {
         self.others.iter().chain([&self.own])
     }
 
+    /// The report of a member, if it has answered.
     pub(crate) fn report_of(&self, member: &Member) -> Option<&NodeReport> {
         self.reports().find(|report| report.is_of(member))
     }
 
     /// The node with the most recent log on this node's timeline. This node wins a tie.
     pub(crate) fn newest(&self) -> &NodeReport {
+        // A log of another timeline may be longer and still lack entries of this one.
         let is_comparable = |report: &&NodeReport| {
             !report.is_older_release() && report.timeline().term == self.own.timeline().term
         };
+        // `max_by_key` returns the last of equal elements, and this node's report comes last.
         self.reports().filter(is_comparable).max_by_key(|report| report.last).unwrap_or(&self.own)
     }
 
     /// The highest term that a node has seen or promised.
     pub(crate) fn highest_term(&self) -> u64 {
-        self.reports()
-            .flat_map(|it| [it.term, it.last.0, it.timeline().promised, it.timeline().rank()])
-            .max()
-            .unwrap_or(0)
+        let highest = |report: &NodeReport| {
+            let (last_entry_term, _) = report.last;
+            let timeline = report.timeline();
+            report.term.max(last_entry_term).max(timeline.promised).max(timeline.rank())
+        };
+        self.reports().map(highest).max().unwrap_or(0)
     }
 
     /// Checks that this node still belongs to the cluster.
@@ -48,13 +53,16 @@ impl Survey {
         if self.own.timeline().is_fenced {
             return Err(Fenced.to_string());
         }
-        match self.newest() {
-            newest if newest.members.values().any(|member| self.own.is_of(member)) => Ok(()),
-            newest => Err(format!(
+
+        // A removed node may never have got the entry of its removal.
+        let newest = self.newest();
+        if !newest.members.values().any(|member| self.own.is_of(member)) {
+            return Err(format!(
                 "this node is not a member in the most recent log, which the node at {} has",
                 newest.announcement.bus
-            )),
+            ));
         }
+        Ok(())
     }
 }
 
@@ -65,38 +73,33 @@ impl Inner {
         let members = self.consensus().view().members;
         let skipped = members.values().filter(|member| is_skipped(member)).map(|member| member.bus.clone());
         let mut asked = BTreeSet::from_iter(skipped.chain([self.timelines.bus.clone()]));
+
         let mut found = Vec::from_iter(members.into_values().map(|member| member.bus));
         found.extend(self.consensus().peer_addresses());
-        found.extend(
-            self.timelines
-                .unlisted
-                .lock()
-                .expect("not poisoned")
-                .iter()
-                .chain(&self.timelines.hints)
-                .cloned(),
-        );
-        let (mut pending, mut others) = (FuturesUnordered::new(), Vec::new());
+        found.extend(self.timelines.unlisted.lock().expect("not poisoned").iter().cloned());
+        found.extend(self.timelines.hints.iter().cloned());
+
+        let mut pending = FuturesUnordered::new();
+        let mut others = Vec::new();
         loop {
             for bus in std::mem::take(&mut found) {
                 if asked.insert(bus.clone()) {
                     pending.push(async move { self.announce_to(&bus, limit).await });
                 }
             }
-            match pending.next().await {
-                Some(Ok(report)) if report.announcement.cluster == self.consensus().identity().cluster() => {
-                    found.extend(
-                        report
-                            .members
-                            .values()
-                            .filter(|member| !is_skipped(member))
-                            .map(|member| member.bus.clone()),
-                    );
-                    others.push(report);
-                }
-                Some(_) => {}
-                None => return Survey { own: self.own_report().await, others },
+
+            let Some(answer) = pending.next().await else { break };
+            if let Ok(report) = answer
+                && report.announcement.cluster == self.consensus().identity().cluster()
+            {
+                // That node's log may list members which the local one lacks.
+                let members = report.members.values().filter(|member| !is_skipped(member));
+                found.extend(members.map(|member| member.bus.clone()));
+                others.push(report);
             }
         }
+
+        // This node's report comes last, because an answer may have fenced it or changed its timeline.
+        Survey { own: self.own_report().await, others }
     }
 }
