@@ -24,7 +24,7 @@ pub(crate) struct Bucket {
     /// Shared by all requests, because a pooled connection belongs to the runtime that opened it.
     runtime: Arc<Runtime>,
     store: AmazonS3,
-    /// Like `store`, but sends a checksum with each upload. Object Lock requires one, and some other stores
+    /// A client that sends a checksum with each upload. Object Lock requires one, and some other stores
     /// reject it.
     with_checksums: AmazonS3,
     needs_checksums: AtomicBool,
@@ -43,6 +43,7 @@ pub(crate) fn parse(location: &str) -> anyhow::Result<Option<(&str, Path)>> {
         !has_credentials,
         "s3://BUCKET/PREFIX must not contain credentials: they are read from the environment"
     );
+
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     ensure!(!bucket.is_empty(), "{location} has no bucket name: expected s3://BUCKET/PREFIX");
     // The name becomes part of a URL, where other characters could select another host. Ceph has names of the
@@ -62,10 +63,12 @@ impl Bucket {
         let mut builder =
             s3::builder(bucket, credentials, &s3::env_var).with_context(|| location.to_owned())?;
         let store = builder.clone().build().with_context(|| location.to_owned())?;
+
         if builder.get_config_value(&AmazonS3ConfigKey::Checksum).is_none() {
             builder = builder.with_checksum_algorithm(Checksum::SHA256);
         }
         let with_checksums = builder.with_credentials(store.credentials().clone()).build()?;
+
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
         let location = match prefix.as_ref() {
             "" => format!("{SCHEME}{bucket}/"),
@@ -110,7 +113,8 @@ impl Bucket {
     }
 
     pub(crate) fn read(&self, file: &str) -> Download {
-        let (runtime, file) = (self.runtime.clone(), self.path(file));
+        let runtime = self.runtime.clone();
+        let file = self.path(file);
         Download { runtime, store: self.store.clone(), file, offset: 0, size: None, buffer: Bytes::new() }
     }
 
@@ -143,11 +147,13 @@ pub(crate) struct BucketFile<'a> {
 }
 
 impl BucketFile<'_> {
+    /// Uploads the buffer as the next part. The first part starts the multipart upload.
     fn send_part(&mut self) -> io::Result<()> {
         let payload = PutPayload::from(std::mem::take(&mut self.buffer));
         if let Some(upload) = &mut self.upload {
             return self.bucket.runtime.block_on(upload.put_part(payload)).map_err(to_io_error);
         }
+
         self.upload = Some(self.bucket.start_upload(async |store| {
             let mut upload = store.put_multipart(&self.path).await?;
             if let Err(error) = upload.put_part(payload.clone()).await {
@@ -164,11 +170,15 @@ impl BucketFile<'_> {
         if self.upload.is_some() && !self.buffer.is_empty() {
             self.send_part()?;
         }
+
+        // A file that has not filled one part is sent in a single request.
         let whole = PutPayload::from(std::mem::take(&mut self.buffer));
         match &mut self.upload {
             Some(upload) => self.bucket.runtime.block_on(upload.complete()).map_err(to_io_error)?,
             None => self.bucket.start_upload(async |store| store.put(&self.path, whole.clone()).await)?,
         };
+
+        // Otherwise `drop` would abort the upload.
         self.upload = None;
         Ok(self.bytes)
     }
@@ -246,6 +256,7 @@ fn to_io_error(error: Error) -> io::Error {
         Error::PermissionDenied { .. } => io::ErrorKind::PermissionDenied,
         _ => io::ErrorKind::Other,
     };
+
     let mut text = summarize_error(&error.to_string());
     // The library's message omits the root cause, such as an untrusted certificate.
     let cause = std::iter::successors(std::error::Error::source(&error), |cause| cause.source()).last();

@@ -15,6 +15,11 @@ const BASE_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
 /// earlier ones sooner under `backup-keep`.
 const LOG_BYTES_MIN: u64 = 64 << 20;
 
+/// Whether this is a log file. Any other name is that of a base backup or of a mark.
+pub(crate) fn is_log(name: &Name) -> bool {
+    name.first.is_some()
+}
+
 /// A base backup, usually the newest one.
 #[derive(Debug, Clone)]
 pub(crate) struct BaseBackup {
@@ -27,6 +32,7 @@ pub(crate) struct BaseBackup {
 }
 
 impl BaseBackup {
+    /// The base backup with the highest log position.
     pub(crate) fn newest(listing: &Listing) -> Option<Self> {
         Some(Self::named(listing.files.keys().rfind(|name| name.is_backup())?, listing))
     }
@@ -34,11 +40,12 @@ impl BaseBackup {
     /// A base backup of the listing.
     pub(crate) fn named(name: &Name, listing: &Listing) -> Self {
         let bytes = listing.files[name];
-        let marks = || listing.files.keys().filter(|name| name.first.is_none());
+        let marks = || listing.files.keys().filter(|name| !is_log(name));
         let shards = marks().next_back().map_or(1, |mark| mark.shard + 1);
         let position = |shard| {
             position_in(name, shard, marks()).cloned().unwrap_or_else(|| start_of(shard, &name.cluster))
         };
+
         let mut base = Self { positions: (0..shards).map(position).collect(), bytes, log_bytes: 0 };
         base.log_bytes = base.sizes(&listing.files).log_bytes;
         base
@@ -59,9 +66,10 @@ impl BaseBackup {
         files: &'a BTreeMap<Name, u64>,
     ) -> impl Iterator<Item = (&'a Name, &'a u64)> {
         let last_in_base = |shard: usize| self.positions.get(shard).map_or(0, |position| position.last);
-        files.iter().filter(move |(name, _)| name.first.is_some() && name.last > last_in_base(name.shard))
+        files.iter().filter(move |(name, _)| is_log(name) && name.last > last_in_base(name.shard))
     }
 
+    /// The sizes that the head file records for this backup.
     pub(crate) fn sizes(&self, files: &BTreeMap<Name, u64>) -> Sizes {
         Sizes {
             base: self.name().clone(),
@@ -76,7 +84,8 @@ impl BaseBackup {
         listing.sizes.iter().any(|sizes| sizes.base == *self.name() && is_larger(sizes))
     }
 
-    /// `largest_bytes` is the size of the largest base backup in the location.
+    /// Whether a new base backup is due. `largest_bytes` is the size of the largest base backup in the
+    /// location.
     pub(crate) fn is_outdated(&self, now_ms: u64, largest_bytes: u64) -> bool {
         let is_old = self.name().time <= stamp(now_ms.saturating_sub(BASE_AGE_MAX_MS));
         is_old || self.log_bytes >= LOG_BYTES_MIN.max(self.bytes.max(largest_bytes) * 2)
@@ -85,34 +94,47 @@ impl BaseBackup {
     /// Describes the first gap in the log after this backup, if there is one. `written` has the last entry
     /// that was shipped for each shard.
     pub(crate) fn find_gap(&self, listing: &Listing, written: &[u64]) -> Option<String> {
+        // For each shard: the last entry that is known to have existed, and the last one that a restore
+        // reaches.
         let mut ends: BTreeMap<usize, u64> = written.iter().copied().enumerate().collect();
         let mut reached: BTreeMap<usize, u64> =
             self.positions.iter().map(|name| (name.shard, name.last)).collect();
+
         for (name, bytes) in self.log(&listing.files) {
-            let (end, reached) =
-                (ends.entry(name.shard).or_default(), reached.entry(name.shard).or_default());
+            let end = ends.entry(name.shard).or_default();
             *end = name.last.max(*end);
+
+            // Files may overlap, because two nodes can ship for a moment. An empty file is truncated.
+            let reached = reached.entry(name.shard).or_default();
             if *bytes > 0 && name.first <= Some(*reached + 1) {
                 *reached = name.last;
             }
         }
-        ends.into_iter().find_map(|(shard, end)| {
+
+        for (shard, end) in ends {
             let reached = reached.get(&shard).copied().unwrap_or(0);
-            (reached < end)
-                .then(|| format!("the log of shard {shard} is missing or truncated after entry {reached}"))
-        })
+            if reached < end {
+                return Some(format!(
+                    "the log of shard {shard} is missing or truncated after entry {reached}"
+                ));
+            }
+        }
+        None
     }
 
     /// Whether this backup and the log after it are encrypted for the keys with this fingerprint. `None`
     /// stands for no encryption.
     pub(crate) fn is_encrypted_for(&self, listing: &Listing, fingerprint: Option<&str>) -> bool {
         let mut files = self.log(&listing.files).map(|(name, _)| name).chain([self.name()]);
+        if !files.all(|name| name.packing.age == fingerprint.is_some()) {
+            return false;
+        }
+        let Some(fingerprint) = fingerprint else { return true };
+
+        // A later marker for other keys means that some of the log may be encrypted for those.
         let mut markers = listing.keys.iter().filter(|marker| marker.base >= *self.name());
-        files.all(|name| name.packing.age == fingerprint.is_some())
-            && fingerprint.is_none_or(|fingerprint| {
-                markers.clone().any(|marker| marker.base == *self.name())
-                    && markers.all(|marker| marker.fingerprint == fingerprint)
-            })
+        let has_own_marker = markers.clone().any(|marker| marker.base == *self.name());
+        has_own_marker && markers.all(|marker| marker.fingerprint == fingerprint)
     }
 }
 

@@ -20,14 +20,19 @@ const DAMAGED: &str = "it is damaged: take another copy of it";
 /// The age public keys that backups are encrypted for, and their fingerprint. Without keys, backups are not
 /// encrypted.
 #[derive(Default)]
-pub(crate) struct Recipients(Vec<Box<dyn Recipient + Send + Sync>>, Option<String>);
+pub(crate) struct Recipients {
+    keys: Vec<Box<dyn Recipient + Send + Sync>>,
+    fingerprint: Option<String>,
+}
 
 impl Recipients {
     /// Parses public keys of the form `age1…`.
     pub(crate) fn parse<'a>(keys: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Self> {
         let mut recipients: Vec<Box<dyn Recipient + Send + Sync>> = Vec::new();
-        let (keys, mut digest) = (BTreeSet::from_iter(keys), Sha256::new());
-        for key in keys {
+        let mut digest = Sha256::new();
+        // The fingerprint must not depend on the order of the keys, because a change starts a new base
+        // backup.
+        for key in BTreeSet::from_iter(keys) {
             digest.update(key);
             #[allow(deprecated, reason = "X25519 is the key type in common use")]
             if let Ok(reader) = age::x25519::Recipient::from_str(key) {
@@ -43,25 +48,26 @@ impl Recipients {
                 bail!("{key} is not an age public key (age1…): generate a key pair with `age-keygen -o KEY`");
             }
         }
+
         let fingerprint = hex::encode(&digest.finalize()[..8]);
         let fingerprint = (!recipients.is_empty()).then_some(fingerprint);
-        Ok(Self(recipients, fingerprint))
+        Ok(Self { keys: recipients, fingerprint })
     }
 
     /// Identifies the set of keys. `None` if it is empty.
     pub(crate) fn fingerprint(&self) -> Option<&str> {
-        self.1.as_deref()
+        self.fingerprint.as_deref()
     }
 
     /// The format of the files that [`Self::pack`] writes.
     pub(crate) fn packing(&self) -> Packing {
-        Packing { zstd: true, age: !self.0.is_empty() }
+        Packing { zstd: true, age: !self.keys.is_empty() }
     }
 
     /// Wraps `out` in a writer that compresses and, if there are keys, encrypts.
     pub(crate) fn pack<W: Write>(&self, out: W) -> io::Result<Packer<W>> {
-        let recipients = self.0.iter().map(|reader| &**reader as &dyn Recipient);
-        let sealed = match self.0.is_empty() {
+        let recipients = self.keys.iter().map(|reader| &**reader as &dyn Recipient);
+        let sealed = match self.keys.is_empty() {
             true => Output::Plain(out),
             false => Output::Age(
                 Encryptor::with_recipients(recipients).map_err(io::Error::other)?.wrap_output(out)?,
@@ -114,6 +120,25 @@ impl<W: Write> Write for Output<W> {
     }
 }
 
+/// Returns a reader that decrypts `packed`. `keys` are the paths of age identity files.
+fn decrypt(packed: impl Read + 'static, keys: &[PathBuf]) -> anyhow::Result<Box<dyn Read>> {
+    ensure!(!keys.is_empty(), "it is encrypted: give the file with its secret key (--identity)");
+    let mut identities = Vec::new();
+    for path in keys {
+        let text = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let without_byte_order_mark = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
+        let found = IdentityFile::from_buffer(without_byte_order_mark)
+            .and_then(|keys| keys.into_identities().map_err(io::Error::other))
+            .with_context(|| format!("{} contains no age secret keys", path.display()))?;
+        identities.extend(found);
+    }
+
+    let identities = identities.iter().map(|key| &**key as &dyn age::Identity);
+    let files: Vec<_> = keys.iter().map(|path| path.display().to_string()).collect();
+    let opened = Decryptor::new(packed).context(DAMAGED)?.decrypt(identities);
+    Ok(Box::new(opened.with_context(|| format!("no key in {} decrypts it", files.join(" or ")))?))
+}
+
 /// Decrypts and decompresses `packed` into `out`. `keys` are the paths of age identity files.
 pub(crate) fn unpack(
     packed: impl Read + 'static,
@@ -121,25 +146,7 @@ pub(crate) fn unpack(
     keys: &[PathBuf],
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    let open: Box<dyn Read> = match packing.age {
-        false => Box::new(packed),
-        true => {
-            ensure!(!keys.is_empty(), "it is encrypted: give the file with its secret key (--identity)");
-            let mut identities = Vec::new();
-            for path in keys {
-                let text = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-                let found =
-                    IdentityFile::from_buffer(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text))
-                        .and_then(|keys| keys.into_identities().map_err(io::Error::other))
-                        .with_context(|| format!("{} contains no age secret keys", path.display()))?;
-                identities.extend(found);
-            }
-            let identities = identities.iter().map(|key| &**key as &dyn age::Identity);
-            let files: Vec<_> = keys.iter().map(|path| path.display().to_string()).collect();
-            let opened = Decryptor::new(packed).context(DAMAGED)?.decrypt(identities);
-            Box::new(opened.with_context(|| format!("no key in {} decrypts it", files.join(" or ")))?)
-        }
-    };
+    let open = if packing.age { decrypt(packed, keys)? } else { Box::new(packed) };
     let mut open: Box<dyn Read> = if packing.zstd { Box::new(zstd::Decoder::new(open)?) } else { open };
     match io::copy(&mut open, out) {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {

@@ -8,9 +8,10 @@ mod removal;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_env::calendar::stamp;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_replica::backup::log_archive::Name;
 
+use crate::chain::is_log;
 use crate::listing::Listing;
 
 /// The log expires in this many steps for each window, so that a restore rarely loses a file that it is about
@@ -60,8 +61,11 @@ impl Expiry {
                 let daily = daily_backups(&bases, days);
                 let at = |first: usize| Self::before(listing, bases[first], &daily);
                 let due = first_in_window(listing, &bases, now_ms, window_ms, days.max(BASES_MIN));
+
+                // A later first backup frees more space, so a binary search finds the earliest that suffices.
                 let sooner = Vec::from_iter(due..bases.len().saturating_sub(BASES_MIN));
                 let first = due + sooner.partition_point(|first| at(*first).bytes(listing) < missing_bytes);
+                debug_assert!(missing_bytes > 0 || first == due, "only a lack of space shortens the window");
                 Self { is_early: first > due, ..at(first) }
             }
         }
@@ -69,29 +73,41 @@ impl Expiry {
 
     /// The files before the base backup `first` that it does not need, except the `daily` ones.
     fn before(listing: &Listing, first: &Name, daily: &BTreeSet<&Name>) -> Self {
-        let mut bounds = BTreeMap::<usize, &Name>::new();
-        for mark in listing.files.keys().filter(|name| name.first.is_none() && name.time <= first.time) {
-            // If two nodes wrote a mark in the same second, the lower position counts.
-            if bounds.get(&mark.shard).is_none_or(|bound| bound.time < mark.time) {
-                bounds.insert(mark.shard, mark);
-            }
-        }
-        bounds.insert(0, first);
+        let bounds = positions_at(listing, first);
+        let is_obsolete = |name: &Name| match bounds.get(&name.shard) {
+            // A log file that reaches past the bound has entries that a restore from `first` replays.
+            Some(bound) if is_log(name) => name.last <= bound.last,
+            Some(bound) => name < *bound,
+            None => false,
+        };
 
-        let is_before = |name: &Name, bound: &Name| match name.first {
-            None => name < bound,
-            Some(_) => name.last <= bound.last,
-        };
-        let is_old = |name: &&Name| {
-            bounds.get(&name.shard).is_some_and(|bound| is_before(name, bound)) && !daily.contains(name)
-        };
-        let files = listing.files.keys().filter(is_old).cloned().collect();
+        let expired = listing.files.keys().filter(|name| is_obsolete(name) && !daily.contains(name));
+        let files = Vec::from_iter(expired.cloned());
+        debug_assert!(
+            !files.iter().any(|name| name.is_backup() && name >= first),
+            "the first base backup and all later ones stay"
+        );
         Self { files, first: Some(first.clone()), is_early: false }
     }
 
+    /// The space that the removal frees.
     fn bytes(&self, listing: &Listing) -> u64 {
         self.files.iter().map(|name| listing.files[name]).sum()
     }
+}
+
+/// For each shard, the position after which a restore from `base` needs the log: the backup itself for
+/// shard 0, and else the newest mark that is not later than the backup.
+fn positions_at<'a>(listing: &'a Listing, base: &'a Name) -> BTreeMap<usize, &'a Name> {
+    let mut positions = BTreeMap::<usize, &Name>::new();
+    for mark in listing.files.keys().filter(|name| !is_log(name) && name.time <= base.time) {
+        // If two nodes wrote a mark in the same second, the lower position counts.
+        if positions.get(&mark.shard).is_none_or(|known| known.time < mark.time) {
+            positions.insert(mark.shard, mark);
+        }
+    }
+    positions.insert(0, base);
+    positions
 }
 
 /// The position in `bases` of the newest one from which the whole window can be restored, and which leaves at
@@ -106,12 +122,18 @@ fn first_in_window(
     let step_ms = (window_ms / STEPS_PER_WINDOW).max(1);
     // A name has its time rounded down, so it must be earlier than this.
     let start = stamp(now_ms.saturating_sub(window_ms) / step_ms * step_ms);
-    let now = stamp(now_ms + window_ms);
     // A name from the far future was written with a wrong clock, and must not stop expiry.
-    let old = bases.iter().enumerate().take_while(|(_, base)| base.time < start || base.time > now);
+    let far_future = stamp(now_ms + window_ms);
+    let old = bases.iter().enumerate().take_while(|(_, base)| base.time < start || base.time > far_future);
+
+    // An empty file is truncated, so the window cannot begin with it.
     let usable = old.filter(|(_, base)| base.time < start && listing.files[**base] > 0);
-    let by_age = usable.last().map_or(0, |(at, _)| at + usize::from(is_injected(Bug::BackupsExpireEarly)));
-    let by_age = by_age.min(bases.len().saturating_sub(count_min));
+    let mut by_age = 0;
+    if let Some((newest, _)) = usable.last() {
+        by_age = newest;
+        inject!(BackupsExpireEarly => by_age += 1);
+    }
+    by_age = by_age.min(bases.len().saturating_sub(count_min));
 
     // A longer window does not bring back the log that has expired.
     let expired = listing.log_starts.iter().map(|start| bases.partition_point(|base| *base < start));

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_replica::backup::log_archive::{self, Name};
 use quorate_replica::backup::position::{BatchId, OwnPosition, PositionId};
 
-use crate::chain::BaseBackup;
+use crate::chain::{BaseBackup, is_log};
 use crate::compression::unpack;
 use crate::listing::Listing;
 use crate::positions::{self, Position};
@@ -54,7 +54,9 @@ async fn log_from(
 
 /// Compares a position with the node's log.
 pub(crate) async fn compare(source: &mut impl Source, at: Position) -> anyhow::Result<Relation> {
-    if at.index == 0 || is_injected(Bug::BackupTrustsIndex) {
+    inject!(BackupTrustsIndex => return Ok(Relation::Own));
+    // Every history begins with the empty log.
+    if at.index == 0 {
         return Ok(Relation::Own);
     }
 
@@ -64,12 +66,14 @@ pub(crate) async fn compare(source: &mut impl Source, at: Position) -> anyhow::R
         OwnPosition::Applied { term: Some(term), .. } if term != at.term => return Ok(Relation::Foreign),
         OwnPosition::Applied { digest, .. } => digest,
     };
+
     let by_digest = match at.id.matches(&PositionId { digest, batch: None }) {
         Some(true) => return Ok(Relation::Own),
         Some(false) => Relation::Foreign,
         None => Relation::Unknown,
     };
 
+    // Unless the digest has confirmed the position, the log decides, as long as the node has the batch.
     let Some(batch) = at.id.batch else { return Ok(by_digest) };
     Ok(compare_log(source, at, batch).await?.unwrap_or(by_digest))
 }
@@ -82,6 +86,7 @@ async fn compare_log(
     batch: BatchId,
 ) -> anyhow::Result<Option<Relation>> {
     let mut chunk = log_from(source, at.shard, batch.index, batch.term).await?;
+    // The last batch that the node's log has up to the position.
     let mut own = None;
     while let Some(entries) = chunk {
         let Some(last) = log_archive::verify_chunk(&entries)? else { return Ok(Some(Relation::Pending)) };
@@ -132,14 +137,17 @@ pub(crate) struct ChainEnds {
 }
 
 impl ChainEnds {
+    /// Compares the last log file of each shard, and the newest base backup, with the node's log.
     pub(crate) async fn compare(
         store: &Store,
         listing: &Listing,
         source: &mut impl Source,
     ) -> anyhow::Result<Self> {
         let mut ends = Self::default();
-        let logs = listing.files.keys().filter(|name| name.first.is_some());
-        for (shard, name) in BTreeMap::from_iter(logs.map(|name| (name.shard, name))) {
+        let logs = listing.files.keys().filter(|name| is_log(name));
+        // Later names replace earlier ones.
+        let last_logs = BTreeMap::from_iter(logs.map(|name| (name.shard, name)));
+        for (shard, name) in last_logs {
             let position = end_of_log(store, name);
             let relation = compare(source, position).await?;
             ends.logs.insert(shard, (name.clone(), End { position, relation }));

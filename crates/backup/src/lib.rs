@@ -89,6 +89,7 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
         fs::create_dir_all(dir).with_context(|| format!("cannot create the directory {}", dir.display()))?;
     }
     store.remove_abandoned()?;
+
     let saver = Saver {
         store,
         recipients: Recipients::parse(command.encrypt_to.iter().map(String::as_str))?,
@@ -100,19 +101,26 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
         let Err(error) = follow(&login, addr, &saver);
         return Err(error);
     }
+    back_up_once(command, &saver, &login, &addr)
+}
 
-    let mut source = RemoteSource::connect(&login, &addr)?;
+/// Takes one base backup, and then applies `--keep`.
+fn back_up_once(command: &cli::Backup, saver: &Saver, login: &Login, addr: &str) -> anyhow::Result<()> {
+    let mut source = RemoteSource::connect(login, addr)?;
     block_on(leave_foreign_chain(&saver.store, &mut source))?;
-    let (positions, bytes) = block_on(save_base(&saver, source.snapshot(), &login, &addr))?;
+    let (positions, bytes) = block_on(save_base(saver, source.snapshot(), login, addr))?;
     let name = &positions[0];
     if let Store::Bucket(_) = saver.store {
         write_head(&saver.store, &[name], None)?;
     }
+
     let what = match positions.len() {
         1 => format!("everything up to entry {}", name.last),
         shards => format!("everything in {shards} shards"),
     };
     writeln!(io::stdout(), "{}: {bytes} bytes, {what}", saver.store.display_path(&name.to_string()))?;
+
+    // Old backups go only after the new one is complete.
     if command.keep.is_some() {
         let removed = Listing::read(&saver.store, Some(&name.cluster))
             .and_then(|mut all| saver.remove_expired(&mut all, &AtomicBool::new(false)));
@@ -123,7 +131,8 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
 
 /// Writes one base backup to a local directory.
 pub fn back_up_to(login: &Login, addr: &str, dir: &std::path::Path) -> anyhow::Result<()> {
-    let (store, recipients) = (Store::Directory(dir.to_owned()), Recipients::parse(std::iter::empty())?);
+    let store = Store::Directory(dir.to_owned());
+    let recipients = Recipients::parse(std::iter::empty())?;
     let saver =
         Saver { store, recipients, policy: Policy::All, rate: u32::MAX, progress: Progress::default() };
     block_on(save_base(&saver, RemoteSource::connect(login, addr)?.snapshot(), login, addr))?;
@@ -180,7 +189,7 @@ async fn save_base(
 /// Ships the log indefinitely, and switches to another node after an error. Returns the error only if nothing
 /// has succeeded yet.
 fn follow(login: &Login, addr: String, saver: &Saver) -> anyhow::Result<Infallible> {
-    let (mut nodes, mut last_error, mut has_worked) = (vec![addr], String::new(), false);
+    // The shipper calls this in each round. It prints the new warnings, and lets the shipper keep running.
     let warned = RefCell::new(BackupStats::default().warnings);
     let print_warnings = || {
         let before = warned.replace(saver.progress.stats().warnings);
@@ -189,19 +198,24 @@ fn follow(login: &Login, addr: String, saver: &Saver) -> anyhow::Result<Infallib
         }
         true
     };
+
+    // The first one is the node in use.
+    let mut nodes = vec![addr];
+    let mut last_error = String::new();
+    let mut has_worked = false;
     loop {
-        let done = RemoteSource::connect(login, &nodes[0]).and_then(|mut source| {
-            let members = admin::members(source.client())?.into_iter().map(|member| member.addr);
-            let addr = nodes[0].clone();
-            nodes = std::iter::once(addr.clone()).chain(members.filter(|member| *member != addr)).collect();
+        let done = connect_to_first(login, &mut nodes).and_then(|mut source| {
             block_on(shipper::follow(saver, &mut source, &print_warnings, has_worked))
         });
+        // The shipper ends without an error when the cluster starts a new chain.
         let Err(error) = done else { continue };
+
         let BackupStats { shipped, complete_ms, backups, .. } = saver.progress.stats();
         has_worked |= backups > 0 || complete_ms.is_some() || shipped.iter().any(Option::is_some);
         if !has_worked {
             return Err(error);
         }
+
         let text = format!("{error:#}");
         if text != last_error {
             writeln!(io::stderr(), "quorate: {text}; trying another node")?;
@@ -210,4 +224,15 @@ fn follow(login: &Login, addr: String, saver: &Saver) -> anyhow::Result<Infallib
         nodes.rotate_left(1);
         thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Connects to the first of `nodes`, and replaces the others with the members that it lists.
+fn connect_to_first<'a>(login: &'a Login, nodes: &mut Vec<String>) -> anyhow::Result<RemoteSource<'a>> {
+    let first = nodes[0].clone();
+    let mut source = RemoteSource::connect(login, &first)?;
+    let members = admin::members(source.client())?.into_iter().map(|member| member.addr);
+
+    nodes.truncate(1);
+    nodes.extend(members.filter(|member| *member != first));
+    Ok(source)
 }

@@ -88,34 +88,15 @@ impl Listing {
         let mut unlisted = Name::default();
         for _ in 0..LIST_ATTEMPTS {
             let files = store.files()?;
-            let mut listing = Self::from_files(&files, cluster);
-            let heads = files.iter().filter_map(|(file, _)| file.trim_start_matches('.').strip_suffix(HEAD));
-            let all = heads.chain(listing.files.keys().map(|name| &*name.cluster));
-            let clusters: BTreeSet<&str> = cluster.map_or_else(|| all.collect(), |cluster| [cluster].into());
-            let (mut missing, mut sizes) = (Vec::new(), Vec::new());
-            for cluster in clusters {
-                // Backups that were copied here may have no head file.
-                let file = head_name(store, cluster);
-                let head = store.get(&file, HEAD_BYTES_MAX + 1)?.unwrap_or_default();
-                anyhow::ensure!(
-                    head.len() as u64 <= HEAD_BYTES_MAX,
-                    "{} is larger than {HEAD_BYTES_MAX} bytes, so it is damaged. It has no data: delete it",
-                    store.display_path(&file)
-                );
-                let head = String::from_utf8_lossy(&head);
-                missing.extend(head.lines().filter_map(Name::parse));
-                sizes.extend(head.lines().filter_map(Sizes::parse));
-            }
+            let listing = Self::from_files(&files, cluster);
+            let Heads { newest: mut missing, sizes } = listing.read_heads(store, &files, cluster)?;
             missing.retain(|name| !listing.has_or_supersedes(name));
-            let mut existing = None;
-            for name in &missing {
-                existing = existing.or(store.get(&name.to_string(), 1)?.map(|_| name.clone()));
+
+            // A file counts as lost only if a direct read does not find it either.
+            match first_existing(store, &missing)? {
+                Some(name) => unlisted = name,
+                None => return Ok(Self { missing, sizes, ..listing }),
             }
-            let Some(name) = existing else {
-                (listing.missing, listing.sizes) = (missing, sizes);
-                return Ok(listing);
-            };
-            unlisted = name;
         }
         bail!(
             "{} does not list {unlisted}, although that file exists: its listing is incomplete",
@@ -123,6 +104,41 @@ impl Listing {
         )
     }
 
+    /// Reads the head file of one cluster, or of each cluster that has any of the `files`.
+    fn read_heads(
+        &self,
+        store: &Store,
+        files: &[(String, u64)],
+        cluster: Option<&str>,
+    ) -> anyhow::Result<Heads> {
+        let clusters: BTreeSet<&str> = match cluster {
+            Some(cluster) => [cluster].into(),
+            None => {
+                let with_head =
+                    files.iter().filter_map(|(file, _)| file.trim_start_matches('.').strip_suffix(HEAD));
+                with_head.chain(self.files.keys().map(|name| &*name.cluster)).collect()
+            }
+        };
+
+        let mut heads = Heads::default();
+        for cluster in clusters {
+            // Backups that were copied here may have no head file.
+            let file = head_name(store, cluster);
+            let head = store.get(&file, HEAD_BYTES_MAX + 1)?.unwrap_or_default();
+            anyhow::ensure!(
+                head.len() as u64 <= HEAD_BYTES_MAX,
+                "{} is larger than {HEAD_BYTES_MAX} bytes, so it is damaged. It has no data: delete it",
+                store.display_path(&file)
+            );
+
+            let head = String::from_utf8_lossy(&head);
+            heads.newest.extend(head.lines().filter_map(Name::parse));
+            heads.sizes.extend(head.lines().filter_map(Sizes::parse));
+        }
+        Ok(heads)
+    }
+
+    /// Parses the names of `files`, and keeps those of one cluster or of all. Reads no head file.
     pub(crate) fn from_files(files: &[(String, u64)], cluster: Option<&str>) -> Self {
         let is_meant = |name: &Name| cluster.is_none_or(|cluster| name.cluster == cluster);
         let named =
@@ -134,14 +150,38 @@ impl Listing {
         Self { files: named.collect(), keys: keys.collect(), log_starts: starts.collect(), ..Self::default() }
     }
 
+    /// Whether the listing has this file, or another one of its shard that reaches as far. A head file may be
+    /// stale, and name a file that has expired.
     fn has_or_supersedes(&self, name: &Name) -> bool {
         let from = Name { shard: name.shard, last: name.last, ..Name::default() };
-        let mut later =
-            self.files.range(from..).map(|(other, _)| other).take_while(|other| other.shard == name.shard);
-        later.any(|other| {
-            other.cluster == name.cluster && (!name.is_backup() || other.is_backup() && other >= name)
-        })
+        let later = self.files.range(from..).map(|(other, _)| other).take_while(|it| it.shard == name.shard);
+        let mut later = later.filter(|other| other.cluster == name.cluster);
+        if name.is_backup() {
+            // No log file replaces a base backup.
+            later.any(|other| other.is_backup() && other >= name)
+        } else {
+            later.next().is_some()
+        }
     }
+}
+
+/// The contents of one or more head files.
+#[derive(Default)]
+struct Heads {
+    newest: Vec<Name>,
+    sizes: Vec<Sizes>,
+}
+
+/// Reads each of these files, and returns the first one that exists.
+fn first_existing(store: &Store, names: &[Name]) -> anyhow::Result<Option<Name>> {
+    let mut first = None;
+    for name in names {
+        let exists = store.get(&name.to_string(), 1)?.is_some();
+        if exists && first.is_none() {
+            first = Some(name.clone());
+        }
+    }
+    Ok(first)
 }
 
 /// `TIME.CLUSTER.LAST-TERM.start`
@@ -156,14 +196,15 @@ fn head_name(store: &Store, cluster: &str) -> String {
 /// Replaces the head file. A permission error is ignored: the credentials may forbid overwriting, and a stale
 /// head only detects fewer losses.
 pub(crate) fn write_head(store: &Store, newest: &[&Name], sizes: Option<Sizes>) -> anyhow::Result<()> {
+    let Some(first) = newest.first() else { return Ok(()) };
     let sizes = sizes.map(|Sizes { base, bytes, log_bytes }| format!("sizes {base} {bytes} {log_bytes}"));
     let lines: Vec<String> = newest.iter().map(ToString::to_string).chain(sizes).collect();
+
     let is_denied = |error: &anyhow::Error| {
         error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
     };
-    match newest.first().map(|name| store.put(&head_name(store, &name.cluster), lines.join("\n").as_bytes()))
-    {
-        Some(Err(error)) if !is_denied(&error) => Err(error),
+    match store.put(&head_name(store, &first.cluster), lines.join("\n").as_bytes()) {
+        Err(error) if !is_denied(&error) => Err(error),
         _ => Ok(()),
     }
 }

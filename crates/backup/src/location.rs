@@ -41,50 +41,61 @@ pub struct ReadOptions {
 /// Opens `from`, which is the data directory of a stopped node, a backup location, or a single backup.
 pub fn open(env: &Env, from: &str, options: &ReadOptions) -> anyhow::Result<RecoverySource> {
     let path = Path::new(from);
-    let archive = |place: &str, one: Option<Name>| -> anyhow::Result<RecoverySource> {
-        let store = Store::open(place, options.credentials)?;
-        let Listing { files, missing, log_starts, .. } =
-            Listing::read(&store, one.as_ref().map(|one| &*one.cluster))?;
-        let names = select_cluster(
-            place,
-            files.into_keys().chain(missing.clone()).collect(),
-            options.cluster.as_deref(),
-        )?;
-        if one.is_none() {
-            warn_of_reversed_order(&names)?;
-        }
-        let keys = options.identity.clone();
-        let log_start = log_starts.into_iter().filter(|start| start.cluster == names[0].cluster).max();
-        let found = BackupFiles {
-            store,
-            location: place.to_owned(),
-            names,
-            missing,
-            log_start,
-            keys,
-            unpacked: Default::default(),
-        };
-        Ok(RecoverySource::Backups(Archive::open(env, Box::new(found), one)?))
-    };
-    let (place, last) = from.trim_end_matches('/').rsplit_once('/').unwrap_or((".", from));
-    let one = Name::parse(last).filter(Name::is_backup);
-    if from.starts_with(SCHEME) || path.is_file() && one.is_some() {
+    let (place, file) = from.trim_end_matches('/').rsplit_once('/').unwrap_or((".", from));
+    let one = Name::parse(file).filter(Name::is_backup);
+
+    // The name of a base backup tells its packing, so such a file is opened through its location.
+    if from.starts_with(SCHEME) || (path.is_file() && one.is_some()) {
         return match one {
-            Some(one) => archive(if place.is_empty() { "/" } else { place }, Some(one)),
-            None => archive(from, None),
+            Some(one) => open_archive(env, if place.is_empty() { "/" } else { place }, Some(one), options),
+            None => open_archive(env, from, None, options),
         };
     }
+
     match path.metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => bail!("there is no {from}"),
         Err(error) => Err(error).with_context(|| format!("cannot read {from}")),
         Ok(about) if !about.is_dir() => Ok(RecoverySource::File(path.to_owned())),
-        Ok(_) if Identity::is_missing(env, path)? => archive(from, None),
+        Ok(_) if Identity::is_missing(env, path)? => open_archive(env, from, None, options),
         Ok(_) => {
             unsafe_recovery::lock(env, path)
                 .context("give a copy of a data directory, or the data directory of a stopped node")?;
             Ok(RecoverySource::Node(path.to_owned()))
         }
     }
+}
+
+/// Opens the chain of one cluster in the backup location `place`. `one` is the base backup that the operator
+/// has named, if any.
+fn open_archive(
+    env: &Env,
+    place: &str,
+    one: Option<Name>,
+    options: &ReadOptions,
+) -> anyhow::Result<RecoverySource> {
+    let store = Store::open(place, options.credentials)?;
+    let Listing { files, missing, log_starts, .. } =
+        Listing::read(&store, one.as_ref().map(|one| &*one.cluster))?;
+
+    // The missing files count too, so that a restore fails instead of silently ending before them.
+    let all = files.into_keys().chain(missing.clone()).collect();
+    let names = select_cluster(place, all, options.cluster.as_deref())?;
+    if one.is_none() {
+        warn_of_reversed_order(&names)?;
+    }
+
+    let log_start = log_starts.into_iter().filter(|start| start.cluster == names[0].cluster).max();
+    let found = BackupFiles {
+        store,
+        location: place.to_owned(),
+        names,
+        missing,
+        log_start,
+        keys: options.identity.clone(),
+        unpacked_log: RefCell::default(),
+        unpacked_base: RefCell::default(),
+    };
+    Ok(RecoverySource::Backups(Archive::open(env, Box::new(found), one)?))
 }
 
 /// After a volume restore, releases up to 0.2.0 added base backups with lower indexes to the same chain. A
@@ -105,37 +116,33 @@ fn warn_of_reversed_order(names: &[Name]) -> io::Result<()> {
 pub(crate) fn open_directories(env: &Env, first: &Path, more: &[PathBuf]) -> anyhow::Result<StoredCopies> {
     let dirs = [&[first.to_owned()], more].concat();
     for dir in &dirs {
-        unsafe_recovery::lock(env, dir).with_context(|| match dir.is_dir() {
-            true => "stop the node first, and give the directory that was its --data-dir",
-            false => "there is no such directory",
-        })?;
+        lock_directory(env, dir)?;
     }
     Ok(StoredCopies::find(env, &dirs)?)
+}
+
+/// Locks the data directory of a stopped node, so that the node cannot start while it is read.
+pub(crate) fn lock_directory(env: &Env, dir: &Path) -> anyhow::Result<()> {
+    unsafe_recovery::lock(env, dir).with_context(|| match dir.is_dir() {
+        true => "stop the node first, and give the directory that was its --data-dir",
+        false => "there is no such directory",
+    })
 }
 
 /// Returns the files of the only cluster that has a base backup, or of the cluster whose ID starts with
 /// `wanted`.
 fn select_cluster(place: &str, mut names: Vec<Name>, wanted: Option<&str>) -> anyhow::Result<Vec<Name>> {
     let mut clusters = BTreeMap::<String, Vec<&Name>>::new();
-    names.iter().for_each(|name| clusters.entry(name.cluster.clone()).or_default().push(name));
+    for name in &names {
+        clusters.entry(name.cluster.clone()).or_default().push(name);
+    }
     clusters.retain(|_, files| files.iter().any(|name| name.is_backup()));
     ensure!(!clusters.is_empty(), "{place} holds no backup");
-    let is_wanted =
-        |cluster: &&String| cluster.starts_with(&wanted.unwrap_or_default().trim().to_ascii_lowercase());
-    let [cluster] = clusters.keys().filter(is_wanted).collect::<Vec<_>>()[..] else {
-        let line = |(cluster, files): (&String, &Vec<&Name>)| {
-            let times = || files.iter().filter_map(|name| stamp_ms(&name.time));
-            let [first, last] =
-                [times().min(), times().max()].map(|ms| utc(ms.unwrap_or(0)).replace(".000", ""));
-            let count = files.iter().filter(|name| name.is_backup()).count();
-            (
-                times().max(),
-                format!("\n  --cluster {cluster}  written from {first} to {last}, {count} base backups"),
-            )
-        };
-        let mut lines: Vec<_> = clusters.iter().map(line).collect();
-        lines.sort_unstable_by(|a, b| b.cmp(a));
-        let lines: String = lines.into_iter().map(|(_, line)| line).collect();
+
+    let prefix = wanted.unwrap_or_default().trim().to_ascii_lowercase();
+    let matching = Vec::from_iter(clusters.keys().filter(|cluster| cluster.starts_with(&prefix)));
+    let [cluster] = matching[..] else {
+        let lines = describe_clusters(&clusters);
         match wanted {
             None => bail!(
                 "{place} holds backups of several clusters. Choose one (most recently written first):{lines}"
@@ -145,11 +152,30 @@ fn select_cluster(place: &str, mut names: Vec<Name>, wanted: Option<&str>) -> an
             }
         }
     };
+
     let cluster = cluster.clone();
     names.retain(|name| name.cluster == cluster);
     Ok(names)
 }
 
+/// A line for each cluster, the most recently written first.
+fn describe_clusters(clusters: &BTreeMap<String, Vec<&Name>>) -> String {
+    let format_time = |ms: Option<u64>| utc(ms.unwrap_or(0)).replace(".000", "");
+    let mut lines = Vec::new();
+    for (cluster, files) in clusters {
+        let times = || files.iter().filter_map(|name| stamp_ms(&name.time));
+        let first = format_time(times().min());
+        let last = format_time(times().max());
+        let count = files.iter().filter(|name| name.is_backup()).count();
+        let line = format!("\n  --cluster {cluster}  written from {first} to {last}, {count} base backups");
+        lines.push((times().max(), line));
+    }
+
+    lines.sort_unstable_by(|a, b| b.cmp(a));
+    lines.into_iter().map(|(_, line)| line).collect()
+}
+
+/// The files of one chain, as point-in-time recovery reads them.
 struct BackupFiles {
     store: Store,
     location: String,
@@ -159,7 +185,8 @@ struct BackupFiles {
     log_start: Option<Name>,
     keys: Vec<PathBuf>,
     /// The unpacked copies of the most recently opened log file and base backup.
-    unpacked: [RefCell<Option<(Name, NamedTempFile)>>; 2],
+    unpacked_log: RefCell<Option<(Name, NamedTempFile)>>,
+    unpacked_base: RefCell<Option<(Name, NamedTempFile)>>,
 }
 
 impl ArchiveStore for BackupFiles {
@@ -175,15 +202,20 @@ impl ArchiveStore for BackupFiles {
                 format!("{} is missing", self.store.display_path(&file)),
             ));
         }
-        if let (Store::Directory(dir), false) = (&self.store, name.packing != Packing::default()) {
+        if let Store::Directory(dir) = &self.store
+            && name.packing == Packing::default()
+        {
             return Ok(dir.join(file));
         }
-        let mut unpacked = self.unpacked[usize::from(name.is_backup())].borrow_mut();
+
+        let unpacked = if name.is_backup() { &self.unpacked_base } else { &self.unpacked_log };
+        let mut unpacked = unpacked.borrow_mut();
         // Free the disk space of the previous file first.
         unpacked.take_if(|(previous, _)| previous != name);
         if let Some((_, file)) = &*unpacked {
             return Ok(file.path().to_owned());
         }
+
         let mut out = tempfile::Builder::new().prefix("quorate-restore-").tempfile()?;
         let packed = self.store.read(&file).map_err(anyhow::Error::from);
         packed

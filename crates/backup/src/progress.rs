@@ -8,11 +8,17 @@ use crate::window::RestorableWindow;
 /// The kind of a warning. At most one warning of each kind is active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WarningKind {
+    /// Nothing is shipped.
     Failure,
+    /// A base backup has failed.
     Base,
+    /// The chain is broken, or has another history.
     Chain,
+    /// The location cannot be listed.
     Check,
+    /// Expired files cannot be removed.
     Retention,
+    /// The location is short of space.
     Space,
 }
 
@@ -48,6 +54,13 @@ impl BackupStats {
     pub fn is_short_of_space(&self) -> bool {
         self.warnings.contains_key(&WarningKind::Space)
     }
+
+    /// Forgets what can be restored, and how far the log is shipped.
+    fn forget_chain(&mut self) {
+        self.complete_ms = None;
+        self.window = None;
+        self.shipped = Vec::new();
+    }
 }
 
 /// A handle to the [`BackupStats`], shared between threads.
@@ -76,7 +89,7 @@ impl Progress {
     pub(crate) fn set_chain(&self, chain: &str) {
         self.update(|stats| {
             if std::mem::replace(&mut stats.chain, chain.to_owned()) != chain {
-                (stats.complete_ms, stats.window, stats.shipped) = Default::default();
+                stats.forget_chain();
             }
         });
     }
@@ -92,7 +105,8 @@ impl Progress {
     /// Called when this node stops shipping backups, or when the backup settings change.
     pub(crate) fn reset(&self) {
         self.update(|stats| {
-            (stats.complete_ms, stats.window, stats.shipped, stats.warnings) = Default::default()
+            stats.forget_chain();
+            stats.warnings.clear();
         });
     }
 }

@@ -15,9 +15,17 @@ const RETENTION_PERIOD: Duration = Duration::from_secs(60);
 /// An unchanged position is repeated at this interval, for the nodes that have restarted or joined.
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The last announcement of this node, and its time.
+/// Tells the other nodes how far the log is shipped.
 #[derive(Default)]
-pub(crate) struct Announcer(Option<(Vec<Option<u64>>, Instant)>);
+pub(crate) struct Announcer {
+    last: Option<Announcement>,
+}
+
+struct Announcement {
+    /// The last shipped entry of each shard.
+    shipped: Vec<Option<u64>>,
+    at: Instant,
+}
 
 impl Announcer {
     /// Returns the last shipped entry of each shard. `own` is `Some` on the shipping node, which then
@@ -37,32 +45,44 @@ impl Announcer {
         // A node that has heard nothing must not make the others forget.
         let has_news = own.is_some_and(|own| !own.is_empty() || shipped.iter().any(Option::is_some));
         let is_due = self
-            .0
+            .last
             .as_ref()
-            .is_none_or(|(last, at)| *last != shipped || at.elapsed() >= ANNOUNCEMENT_INTERVAL);
+            .is_none_or(|last| last.shipped != shipped || last.at.elapsed() >= ANNOUNCEMENT_INTERVAL);
         if has_news && is_due {
             first.announce_shipped(&shipped);
-            self.0 = Some((shipped.clone(), Instant::now()));
+            self.last = Some(Announcement { shipped: shipped.clone(), at: Instant::now() });
         }
         shipped
     }
 }
 
-/// Samples of the applied index of each shard, oldest first.
+/// Computes which log this node retains.
 #[derive(Default)]
-pub(crate) struct Retention(VecDeque<(Instant, Vec<u64>)>);
+pub(crate) struct Retention {
+    /// Oldest first.
+    samples: VecDeque<Sample>,
+}
+
+/// The applied index of each shard at one moment.
+struct Sample {
+    at: Instant,
+    applied: Vec<u64>,
+}
 
 impl Retention {
     /// Records the applied indexes, and returns for each shard the index after which the log must be
     /// retained. `shipped` has the last shipped entry of each shard, if this node knows it.
     pub(crate) fn advance(&mut self, now: Instant, applied: Vec<u64>, shipped: &[Option<u64>]) -> Vec<u64> {
-        let is_old = |(at, _): &&(Instant, _)| now.duration_since(*at) >= RETENTION_PERIOD;
         let shards = 0..applied.len();
-        self.0.push_back((now, applied));
-        while self.0.get(1).filter(is_old).is_some() {
-            self.0.pop_front();
+        self.samples.push_back(Sample { at: now, applied });
+
+        // Of the samples from before the period, only the newest is needed. Without one, all log is retained.
+        let is_old = |sample: &&Sample| now.duration_since(sample.at) >= RETENTION_PERIOD;
+        while self.samples.get(1).filter(is_old).is_some() {
+            self.samples.pop_front();
         }
-        let old = self.0.front().filter(is_old).map_or(&[][..], |(_, applied)| applied);
+        let old = self.samples.front().filter(is_old).map_or(&[][..], |sample| &sample.applied);
+
         let floor = |shard: usize| {
             let old = old.get(shard).copied().unwrap_or(0);
             shipped.get(shard).copied().flatten().map_or(old, |shipped| shipped.min(old))

@@ -17,7 +17,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRIES: u32 = 5;
 /// The minimum and maximum backoff. Some stores accept only one write per second to an object, so no retry
 /// comes sooner.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(1100), Duration::from_secs(2));
+const BACKOFF_MIN: Duration = Duration::from_millis(1100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The variables that are passed on to the library. Its other options are not, because some of them disable
 /// verification.
 const OPTIONS: [&str; 7] = [
@@ -66,28 +67,19 @@ pub(crate) fn builder(
         .with_timeout(REQUEST_TIMEOUT)
         .with_connect_timeout(CONNECT_TIMEOUT)
         .with_allow_http(is_plain);
-    let retry = RetryConfig {
-        backoff: BackoffConfig {
-            init_backoff: BACKOFF.0,
-            max_backoff: BACKOFF.1,
-            ..BackoffConfig::default()
-        },
-        max_retries: RETRIES as usize,
-        // The library measures this from the first attempt. With a shorter limit, a request that timed out
-        // would not be retried.
-        retry_timeout: REQUEST_TIMEOUT * RETRIES,
-    };
+
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(bucket)
         .with_region(env_var(&["AWS_REGION", "AWS_DEFAULT_REGION"]).as_deref().unwrap_or("us-east-1"))
         .with_client_options(client)
         .with_http_connector(Connector { ca_bundle: env_var(&["AWS_CA_BUNDLE"]).map(Into::into) })
-        .with_retry(retry)
+        .with_retry(retry_config())
         // Not all stores support DeleteObjects.
         .with_disable_bulk_delete(true);
     for (name, value) in OPTIONS.iter().filter_map(|name| Some((name, env_var(&[name])?))) {
         builder = builder.with_config(name.to_ascii_lowercase().parse()?, value);
     }
+
     let style = env_var(&["AWS_VIRTUAL_HOSTED_STYLE_REQUEST"]).unwrap_or_default().to_ascii_lowercase();
     let is_virtual = ["1", "true", "on", "yes", "y"].contains(&&*style);
     ensure!(
@@ -95,38 +87,48 @@ pub(crate) fn builder(
         "a bucket name with a colon cannot be part of a host name: unset AWS_VIRTUAL_HOSTED_STYLE_REQUEST"
     );
     if let Some(endpoint) = endpoint {
-        let (scheme, host) =
-            endpoint.split_once("://").context("AWS_ENDPOINT_URL must begin with https:// or http://")?;
-        // With virtual-hosted-style requests, the library expects the endpoint to include the bucket.
-        let prefix = Some(format!("{bucket}.")).filter(|prefix| is_virtual && !host.starts_with(prefix));
-        builder = builder.with_endpoint(format!(
-            "{scheme}://{}{}",
-            prefix.unwrap_or_default(),
-            host.trim_end_matches('/')
-        ));
+        builder = builder.with_endpoint(endpoint_url(&endpoint, is_virtual.then_some(bucket))?);
     }
-    Ok(credential_settings(credentials, env_var)?
-        .into_iter()
-        .fold(builder, |builder, (key, value)| builder.with_config(key, value)))
+
+    for (key, value) in credential_settings(credentials, env_var)? {
+        builder = builder.with_config(key, value);
+    }
+    Ok(builder)
+}
+
+fn retry_config() -> RetryConfig {
+    RetryConfig {
+        backoff: BackoffConfig {
+            init_backoff: BACKOFF_MIN,
+            max_backoff: BACKOFF_MAX,
+            ..BackoffConfig::default()
+        },
+        max_retries: RETRIES as usize,
+        // The library measures this from the first attempt. With a shorter limit, a request that timed out
+        // would not be retried.
+        retry_timeout: REQUEST_TIMEOUT * RETRIES,
+    }
+}
+
+/// The endpoint as the library expects it. With virtual-hosted-style requests, that includes the bucket.
+fn endpoint_url(endpoint: &str, virtual_bucket: Option<&str>) -> anyhow::Result<String> {
+    let (scheme, host) =
+        endpoint.split_once("://").context("AWS_ENDPOINT_URL must begin with https:// or http://")?;
+    let prefix = virtual_bucket.map(|bucket| format!("{bucket}.")).filter(|prefix| !host.starts_with(prefix));
+    Ok(format!("{scheme}://{}{}", prefix.unwrap_or_default(), host.trim_end_matches('/')))
+}
+
+/// Whether a URL names a host of Amazon.
+fn is_amazon(url: &str) -> bool {
+    const DOMAINS: [&str; 6] =
+        [".amazonaws.com", ".amazonaws.com.cn", ".amazonaws.eu", ".api.aws", ".c2s.ic.gov", ".sc2s.sgov.gov"];
+    let Ok(url) = reqwest::Url::parse(url) else { return false };
+    url.domain().is_some_and(|host| DOMAINS.iter().any(|end| host.ends_with(end)))
 }
 
 /// Where a web identity is exchanged for keys. `None` means Amazon's service, which must not get the token
 /// for another store.
 fn sts_endpoint(env_var: &dyn Fn(&[&str]) -> Option<String>) -> anyhow::Result<Option<String>> {
-    let is_amazon = |url: &String| {
-        let domains = [
-            ".amazonaws.com",
-            ".amazonaws.com.cn",
-            ".amazonaws.eu",
-            ".api.aws",
-            ".c2s.ic.gov",
-            ".sc2s.sgov.gov",
-        ];
-        let url = reqwest::Url::parse(url).ok();
-        url.as_ref()
-            .and_then(|url| url.domain())
-            .is_some_and(|host| domains.iter().any(|end| host.ends_with(end)))
-    };
     let of_store = |name| env_var(&[name]).filter(|url| !is_amazon(url));
     let endpoint = env_var(&["AWS_ENDPOINT_URL_STS"])
         .or_else(|| of_store("AWS_ENDPOINT_URL"))
@@ -184,6 +186,7 @@ fn credential_settings(
             (Vec::new(), vec![endpoint.map(|(key, url)| (key, url.trim_end_matches('/').to_owned()))], "")
         }
     };
+
     if required.contains(&None) {
         bail!("there are no credentials: {missing}");
     }

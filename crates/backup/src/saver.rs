@@ -43,6 +43,11 @@ pub(crate) struct Upload<'a> {
     pub(crate) taken_ms: u64,
 }
 
+/// The name of the mark with the index and the term at which the backup `base` has another shard.
+fn mark_of(base: &Name, shard: usize, (last, term): (u64, u64)) -> Name {
+    Name { shard, last, term, packing: Packing::default(), ..base.clone() }
+}
+
 impl Saver {
     /// Only simulated nodes have a location in memory.
     pub(crate) fn is_simulated(&self) -> bool {
@@ -56,46 +61,46 @@ impl Saver {
         is_cancelled: &AtomicBool,
         begun: impl FnOnce(&[Name]),
     ) -> anyhow::Result<Upload<'_>> {
+        // The node takes the snapshot at some moment between these two times.
         let complete_ms = wall_ms();
         let info = snapshot.begin().await?;
-        let (last, term) = info.last;
         let taken_ms = wall_ms();
-        let (time, packing) = (stamp(taken_ms), self.recipients.packing());
-        let name = Name { last, term, time, cluster: info.cluster, packing, ..Name::default() };
-        if let Some(fingerprint) = self.recipients.fingerprint() {
-            self.store.put(
-                &KeyMarker { base: name.clone(), fingerprint: fingerprint.to_owned() }.to_string(),
-                b"",
-            )?;
-        }
+
+        let (last, term) = info.last;
+        let packing = self.recipients.packing();
+        let name =
+            Name { last, term, time: stamp(taken_ms), cluster: info.cluster, packing, ..Name::default() };
+        self.write_key_marker(&name)?;
         let mut file = self.recipients.pack(self.store.create(&name.to_string(), info.bytes)?)?;
-        let (since, mut check, mut offset) = (Instant::now(), BackupVerifier::default(), 0);
-        let (mut positions, mut begun) = (vec![name.clone()], Some(begun));
+
+        let began = Instant::now();
+        let mut verifier = BackupVerifier::default();
+        let mut positions = vec![name.clone()];
+        let mut begun = Some(begun);
+        let mut offset = 0;
         while offset < info.bytes {
             ensure!(!is_cancelled.load(Ordering::Relaxed), "the base backup was cancelled");
             let piece = snapshot.read(offset).await?;
             ensure!(!piece.is_empty(), "the node's snapshot ends after {offset} of {} bytes", info.bytes);
-            check.update(&piece)?;
-            if let Some(lasts) = check.other_shards()
+
+            // A damaged snapshot must not be published, because older backups would expire in its favour.
+            verifier.update(&piece)?;
+            if let Some(lasts) = verifier.other_shards()
                 && let Some(begun) = begun.take()
             {
-                let mark = |(shard, &(last, term))| Name {
-                    shard,
-                    last,
-                    term,
-                    packing: Packing::default(),
-                    ..name.clone()
-                };
-                positions.extend((1..).zip(lasts).map(mark));
+                positions.extend((1..).zip(lasts).map(|(shard, last)| mark_of(&name, shard, *last)));
                 begun(&positions);
             }
+
             file.write_all(&piece).with_context(|| self.cannot_write(&name))?;
             offset += piece.len() as u64;
             self.progress.update(|stats| stats.snapshot = Some((offset, info.bytes)));
-            let due = Duration::from_secs_f64(offset as f64 / f64::from(self.rate) / 1e6);
-            sleep(due.saturating_sub(since.elapsed())).await;
+
+            let time_at_rate = Duration::from_secs_f64(offset as f64 / f64::from(self.rate) / 1e6);
+            sleep(time_at_rate.saturating_sub(began.elapsed())).await;
         }
-        check.finish()?;
+        verifier.finish()?;
+
         if positions.len() > 1 && stamp(wall_ms()) == name.time {
             // While shard 0 is idle, the name of the next base backup differs only in its time. Wait for the
             // next second.
@@ -105,10 +110,19 @@ impl Saver {
         Ok(Upload { file, positions, bytes: offset, complete_ms, taken_ms })
     }
 
+    /// Records the keys that a base backup is encrypted for, if there are any.
+    fn write_key_marker(&self, base: &Name) -> anyhow::Result<()> {
+        let Some(fingerprint) = self.recipients.fingerprint() else { return Ok(()) };
+        let marker = KeyMarker { base: base.clone(), fingerprint: fingerprint.to_owned() };
+        self.store.put(&marker.to_string(), b"")
+    }
+
     /// Makes a base backup visible in the location. `ids` identify its positions. Returns its stored size.
     pub(crate) fn publish(&self, upload: Upload<'_>, ids: &[PositionId]) -> anyhow::Result<u64> {
+        // The identities come first, so that a crash leaves no backup whose history is unknown.
         positions::write(&self.store, &upload.positions, ids)?;
         let stored = upload.file.finish().with_context(|| self.cannot_write(&upload.positions[0]))?;
+
         self.progress.update(|stats| {
             stats.bytes += upload.bytes;
             stats.backups += 1;
@@ -136,10 +150,12 @@ impl Saver {
             follows: from.id,
             ends: to.id,
         };
+
         let mut file = self.recipients.pack(self.store.create(&name.to_string(), entries.len() as u64)?)?;
         let written = file.write_all(log_archive::MAGIC).and_then(|()| file.write_all(entries));
         let stored =
             written.and_then(|()| file.finish()?.finish()).with_context(|| self.cannot_write(&name))?;
+
         self.progress.update(|stats| stats.bytes += entries.len() as u64);
         Ok((name, stored))
     }

@@ -107,27 +107,25 @@ impl Source for RemoteSource<'_> {
     }
 
     async fn position(&mut self, shard: usize, index: u64) -> anyhow::Result<OwnPosition> {
-        let reply = self.connection.call(&[
-            "QUORATE",
-            "BACKUP",
-            "POSITION",
-            &index.to_string(),
-            &shard.to_string(),
-        ])?;
-        let number = |value: &Value| value.as_int().map(i64::cast_unsigned);
-        Ok(match (reply.as_error(), reply.as_array()) {
+        let command = ["QUORATE", "BACKUP", "POSITION", &index.to_string(), &shard.to_string()];
+        let reply = self.connection.call(&command)?;
+
+        match reply.as_error() {
             // Releases up to 0.2.0 have only their log as evidence.
-            (Some(error), _) if error.starts_with("ERR usage") => {
-                OwnPosition::Applied { term: None, digest: None }
+            Some(error) if error.starts_with("ERR usage") => {
+                return Ok(OwnPosition::Applied { term: None, digest: None });
             }
-            (Some(error), _) if error.starts_with("CLUSTERDOWN") => OwnPosition::Lagging,
-            (Some(error), _) => bail!("{error}"),
-            (None, Some([term, digest])) => {
-                OwnPosition::Applied { term: number(term), digest: number(digest) }
-            }
-            (None, Some(_)) => bail!("unexpected reply from the node: {reply:?}"),
-            (None, None) => OwnPosition::BeyondEnd,
-        })
+            Some(error) if error.starts_with("CLUSTERDOWN") => return Ok(OwnPosition::Lagging),
+            Some(error) => bail!("{error}"),
+            None => {}
+        }
+
+        let number = |value: &Value| value.as_int().map(i64::cast_unsigned);
+        match reply.as_array() {
+            Some([term, digest]) => Ok(OwnPosition::Applied { term: number(term), digest: number(digest) }),
+            Some(_) => bail!("unexpected reply from the node: {reply:?}"),
+            None => Ok(OwnPosition::BeyondEnd),
+        }
     }
 
     async fn cluster(&mut self) -> anyhow::Result<String> {
@@ -160,8 +158,11 @@ impl Source for RemoteSource<'_> {
         if self.supports_shards.is_none() {
             self.shards().await?;
         }
-        let words = ["QUORATE", "BACKUP", "LOG", &index.to_string(), &term.to_string(), &shard.to_string()];
-        let words = &words[..words.len() - usize::from(self.supports_shards == Some(false))];
+
+        let with_shard =
+            ["QUORATE", "BACKUP", "LOG", &index.to_string(), &term.to_string(), &shard.to_string()];
+        let [without_shard @ .., _] = &with_shard;
+        let words: &[&str] = if self.supports_shards == Some(false) { without_shard } else { &with_shard };
         Ok(self.connection.expect(words)?.as_bytes().map(<[u8]>::to_vec))
     }
 }
@@ -186,6 +187,7 @@ impl Snapshot for RemoteSnapshot {
     }
 }
 
+/// Replaces the error of a release without backups with advice.
 fn explain(error: io::Error) -> io::Error {
     match error.to_string() {
         text if text.contains("unknown subcommand") => {
@@ -196,10 +198,8 @@ fn explain(error: io::Error) -> io::Error {
 }
 
 fn parse_snapshot_info(reply: &Value) -> Option<SnapshotInfo> {
-    let fields = reply.as_array()?;
-    let field = |name: &str| {
-        fields.as_chunks::<2>().0.iter().find(|pair| pair[0].as_str() == Some(name)).map(|pair| &pair[1])
-    };
+    let (pairs, _) = reply.as_array()?.as_chunks::<2>();
+    let field = |name: &str| pairs.iter().find(|[key, _]| key.as_str() == Some(name)).map(|[_, value]| value);
     let number = |name| u64::try_from(field(name)?.as_int()?).ok();
     Some(SnapshotInfo {
         cluster: field("cluster")?.as_str()?.to_owned(),

@@ -62,11 +62,11 @@ impl Store {
     pub(crate) fn create(&self, file: &str, bytes: u64) -> anyhow::Result<NewFile<'_>> {
         Ok(match self {
             Self::Bucket(bucket) => NewFile::Bucket(bucket.create(file, bytes)),
-            Self::Memory(memory) => NewFile::Memory(memory, file.to_owned(), Vec::new()),
+            Self::Memory(memory) => NewFile::Memory { memory, name: file.to_owned(), contents: Vec::new() },
             Self::Directory(dir) => {
                 let unfinished = tempfile::Builder::new().prefix(UNFINISHED_PREFIX).tempfile_in(dir);
                 let unfinished = unfinished.with_context(|| format!("cannot write to {}", dir.display()))?;
-                NewFile::Directory(dir, file.to_owned(), unfinished)
+                NewFile::Directory { dir, name: file.to_owned(), file: unfinished }
             }
         })
     }
@@ -99,6 +99,7 @@ impl Store {
         }
     }
 
+    /// Removes a file, if it exists.
     pub(crate) fn remove(&self, file: &str) -> anyhow::Result<()> {
         let removed = match self {
             Self::Bucket(bucket) => bucket.remove(file),
@@ -163,9 +164,9 @@ fn list_dir(dir: &Path) -> io::Result<Vec<(String, u64)>> {
 
 /// A file that is being written. It becomes visible only after [`Self::finish`].
 pub(crate) enum NewFile<'a> {
-    Directory(&'a Path, String, NamedTempFile),
+    Directory { dir: &'a Path, name: String, file: NamedTempFile },
     Bucket(BucketFile<'a>),
-    Memory(&'a MemoryStore, String, Vec<u8>),
+    Memory { memory: &'a MemoryStore, name: String, contents: Vec<u8> },
 }
 
 impl NewFile<'_> {
@@ -173,15 +174,19 @@ impl NewFile<'_> {
     pub(crate) fn finish(self) -> io::Result<u64> {
         match self {
             Self::Bucket(file) => file.finish(),
-            Self::Memory(memory, name, contents) => {
+            Self::Memory { memory, name, contents } => {
                 memory.check_available()?;
                 let bytes = contents.len() as u64;
                 memory.files().insert(name, contents.into());
                 Ok(bytes)
             }
-            Self::Directory(dir, name, file) => {
+            Self::Directory { dir, name, file } => {
+                // The contents are durable before the rename, so a crash leaves no partial file under the
+                // name.
                 file.as_file().sync_all()?;
                 let bytes = file.as_file().metadata()?.len();
+
+                // The name is durable before the caller reports the file as saved.
                 file.persist(dir.join(name))?;
                 File::open(dir)?.sync_all()?;
                 Ok(bytes)
@@ -193,9 +198,9 @@ impl NewFile<'_> {
 impl Write for NewFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Self::Directory(_, _, file) => file.write(bytes),
+            Self::Directory { file, .. } => file.write(bytes),
             Self::Bucket(file) => file.write(bytes),
-            Self::Memory(_, _, contents) => contents.write(bytes),
+            Self::Memory { contents, .. } => contents.write(bytes),
         }
     }
 

@@ -28,6 +28,7 @@ fn relative(text: &str, now_ms: u64) -> Result<Timestamp, String> {
 }
 
 fn absolute(text: &str) -> Result<Timestamp, String> {
+    // The parser accepts no space before an offset, and the name of a zone only in brackets.
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let text = match text.rsplit_once(' ') {
         Some((time, offset)) if offset.starts_with(['+', '-']) => format!("{time}{offset}"),
@@ -36,11 +37,13 @@ fn absolute(text: &str) -> Result<Timestamp, String> {
         _ => text,
     };
     let (text, is_utc) = text.strip_suffix("UTC").map_or((&*text, false), |time| (time.trim_end(), true));
+
     let Ok(pieces) = Pieces::parse(text) else {
         let text = text.strip_suffix(['Z', 'z']).unwrap_or(text);
         let time = OTHER_FORMS.iter().find_map(|form| DateTime::strptime(form, text).ok()).ok_or(FORMS)?;
         return TimeZone::UTC.to_timestamp(time).map_err(|error| error.to_string());
     };
+
     let time = pieces.date().to_datetime(pieces.time().ok_or("the time of day is missing")?);
     let named = pieces.to_time_zone().map_err(|error| error.to_string())?;
     let zone = match (pieces.to_numeric_offset(), named) {
@@ -48,6 +51,7 @@ fn absolute(text: &str) -> Result<Timestamp, String> {
         (Some(offset), _) => TimeZone::fixed(offset),
         (None, named) => named.unwrap_or(TimeZone::UTC),
     };
+
     let time = zone.to_ambiguous_timestamp(time).unambiguous();
     time.map_err(|_| {
         "a clock change in this time zone skips or repeats that time: give its offset".to_owned()

@@ -27,13 +27,16 @@ pub struct RestorableWindow {
 }
 
 impl RestorableWindow {
+    /// `None` if there is no base backup, or if the log after the newest one has a gap.
     pub(crate) fn of(listing: &Listing) -> Option<Self> {
         let kept: Vec<&Name> = listing.files.keys().filter(|name| name.is_backup()).collect();
         let newest = BaseBackup::newest(listing)?;
         let ends: Vec<u64> = newest.positions.iter().map(|position| position.last).collect();
+
         // A gap after one base backup is also a gap after all older ones.
         let has_gap = |name: &&Name| BaseBackup::named(name, listing).find_gap(listing, &ends).is_some();
         let window = &kept[kept.partition_point(has_gap)..];
+
         Some(Self {
             since_ms: stamp_ms(&window.first()?.time)? + STAMP_PRECISION_MS,
             oldest_ms: stamp_ms(&kept.first()?.time)? + STAMP_PRECISION_MS,

@@ -20,7 +20,8 @@ const RESERVE_BYTES_MAX: u64 = 1 << 30;
 const NOTICE_MS: u64 = 3_600_000;
 
 impl Saver {
-    /// Like [`Self::remove_expired`], but a failure only raises a warning.
+    /// Removes the expired files from the location and from the listing. A failure only raises a warning, so
+    /// that shipping continues.
     pub(crate) fn apply_retention(&self, listing: &mut Listing, is_cancelled: &AtomicBool) {
         let warning = self.remove_expired(listing, is_cancelled).err().map(|error| {
             format!(
@@ -51,6 +52,7 @@ impl Saver {
             self.remove_file(name)?;
             listing.files.remove(name);
         }
+
         for marker in listing.keys.iter().filter(|marker| marker.base < first) {
             self.store.remove(&marker.to_string())?;
         }
@@ -75,22 +77,34 @@ impl Saver {
         if has_daily_backup && !listing.log_starts.iter().any(|start| start_name(start) == new) {
             self.store.put(&new, b"")?;
         }
-        let earlier = listing.log_starts.iter().filter(|start| *start < first).map(start_name);
-        earlier.filter(|file| *file != new).try_for_each(|file| self.store.remove(&file))
+
+        for file in listing.log_starts.iter().filter(|start| *start < first).map(start_name) {
+            // A start file names its backup without the packing, so it can sort before that same backup.
+            if file != new {
+                self.store.remove(&file)?;
+            }
+        }
+        Ok(())
     }
 
     /// Sets or clears the warning about space. Returns the bytes to free, but only if an earlier call has
     /// warned.
     fn check_space(&self, listing: &Listing) -> u64 {
-        let (Policy::Age { .. }, Some((free, capacity))) = (self.policy, self.store.space()) else {
+        let Some((free, capacity)) = self.store.space() else { return 0 };
+        if !matches!(self.policy, Policy::Age { .. }) {
             return 0;
-        };
+        }
+
         let base_bytes = BaseBackup::newest(listing).map_or(0, |base| base.bytes);
         let reserve = 2 * base_bytes + RESERVE_BYTES_MAX.min(capacity / 5);
+
+        // The warning begins at a margin above the reserve: the size of the recent files, as an estimate of
+        // the next ones.
         let recently = stamp(wall_ms().saturating_sub(NOTICE_MS));
         let recent_files = listing.files.iter().filter(|(name, _)| name.time >= recently);
         let margin = recent_files.map(|(_, bytes)| bytes).sum::<u64>().max(reserve / 2);
 
+        // These are the statistics from before this call's warning.
         let stats = self.progress.stats();
         let warning = (free < reserve + margin).then(|| {
             let since = stats.window.map(|window| format!(" The window begins at {}.", utc(window.since_ms)));

@@ -130,6 +130,6 @@ fn without_days_only_the_window_stays() {
 
 #[test]
 fn a_log_that_expires_early_is_caught() {
-    let _bug = quorate_inject::inject(Some(Bug::BackupsExpireEarly));
+    let _bug = quorate_inject::inject(Some(quorate_inject::Bug::BackupsExpireEarly));
     assert!(!covers_last_day(17 * 60_000));
 }

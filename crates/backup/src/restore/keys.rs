@@ -18,7 +18,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const PIPELINE_BYTES: usize = 1 << 20;
 /// A pipeline is also sent when it reaches this number of keys.
 const PIPELINE_KEYS: usize = 1000;
-/// The position of the payload in a `RESTORE` command.
+/// The positions of the key and of the payload in a `RESTORE` command.
+const KEY: usize = 1;
 const PAYLOAD: usize = 3;
 /// The error reply of a cluster that does not support the type of a payload.
 const UNKNOWN_TYPE: &str = "ERR Bad data format";
@@ -45,6 +46,7 @@ struct Target {
 }
 
 impl Target {
+    /// Adds a key to the pipeline, and sends that if it is full.
     fn add(&mut self, key: &[u8], expire_at_ms: u64, value: Vec<u8>) -> io::Result<()> {
         self.bytes += key.len() + value.len();
         // No REPLACE: an existing key is newer than the backup.
@@ -56,10 +58,12 @@ impl Target {
         Ok(())
     }
 
+    /// Sends the pipeline, and counts its replies.
     fn send(&mut self) -> io::Result<()> {
         self.bytes = 0;
         let commands = std::mem::take(&mut self.commands);
         let lines = commands.iter().map(|words| words.iter().map(Vec::as_slice).collect::<Vec<_>>());
+
         for (reply, command) in self.client.pipeline(lines)?.into_iter().zip(&commands) {
             let reply = match reply {
                 Value::Error(text) if text == UNKNOWN_TYPE => self.retry_at_level_6(command)?,
@@ -84,13 +88,15 @@ impl Target {
             let hint = rdb::requirement(&command[PAYLOAD]).map(|hint| format!(" ({hint})"));
             return Ok(Value::Error(format!("{UNKNOWN_TYPE}{}", hint.unwrap_or_default())));
         };
+
         let mut line: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
         line[PAYLOAD] = &payload;
         if let error @ Value::Error(_) = self.client.call(&line)? {
             return Ok(error);
         }
+
         let [most, age_ms] = retention.map(|setting| setting.to_string());
-        self.client.call(&[b"XCFGSET", line[1], b"MAXLEN", most.as_bytes(), b"MAXAGE", age_ms.as_bytes()])
+        self.client.call(&[b"XCFGSET", line[KEY], b"MAXLEN", most.as_bytes(), b"MAXAGE", age_ms.as_bytes()])
     }
 }
 
@@ -105,6 +111,7 @@ pub(crate) fn run(
     let connect = || login.open(&into, REPLY_TIMEOUT).with_context(|| format!("the node {into}"));
     // Report a wrong address or password before reading a large backup.
     connect()?;
+
     let keyspace = read()?;
     ensure!(
         !has_live_import(&keyspace),
@@ -112,20 +119,35 @@ pub(crate) fn run(
          one. Or restore it as a new cluster, run `quorate import --finish` there, and take the keys from a \
          backup of that"
     );
+
     let mut target = Target { client: connect()?, commands: Vec::new(), bytes: 0, counts: Counts::default() };
     quorate_client::admin::disable_redirects(&mut target.client)?;
     for db in (0..keyspace.databases()).filter(|db| keyspace.stats(*db).keys > 0) {
+        debug_assert!(target.commands.is_empty(), "each key is restored into its own database");
         target.client.expect(&["SELECT", &db.to_string()])?;
-        let mut sent = Ok(());
-        keyspace.for_each_key(db, &mut |key| {
-            if sent.is_ok() && glob::matches(pattern.as_bytes(), key) {
-                sent = restore_key(&keyspace, db, key, &mut target);
-            }
-        });
-        sent.and_then(|()| target.send())
+        restore_matching(&keyspace, db, pattern, &mut target)
             .context("not all keys were restored: it is safe to run the command again")?;
     }
-    let Counts { restored, exist, expired, failed, locks, first_error } = target.counts;
+    report(target.counts)
+}
+
+/// Restores the matching keys of the selected database, up to the first error of the connection.
+fn restore_matching(keyspace: &Keyspace, db: usize, pattern: &str, target: &mut Target) -> io::Result<()> {
+    let mut sent = Ok(());
+    keyspace.for_each_key(db, &mut |key| {
+        if sent.is_ok() && glob::matches(pattern.as_bytes(), key) {
+            sent = restore_key(keyspace, db, key, target);
+        }
+    });
+    sent?;
+
+    // The pipeline must be empty before the next SELECT.
+    target.send()
+}
+
+/// Prints the counts. Fails if the cluster has refused a key.
+fn report(counts: Counts) -> anyhow::Result<()> {
+    let Counts { restored, exist, expired, failed, locks, first_error } = counts;
     let left_out =
         if locks > 0 { format!(", {locks} are locks and cannot be restored") } else { String::new() };
     writeln!(
@@ -140,7 +162,8 @@ pub(crate) fn run(
     }
 }
 
-/// The import of a file also has that key, but stores the real TTLs.
+/// Whether a live import has postponed the TTLs of this state. The import of a file also has [`IMPORT_KEY`],
+/// but stores the real TTLs.
 fn has_live_import(keyspace: &Keyspace) -> bool {
     let state = keyspace.dump_whole(0, IMPORT_KEY).and_then(|dumped| dumped.payload).unwrap_or_default();
     String::from_utf8_lossy(&state).contains("\"is_live\":true")
@@ -156,6 +179,7 @@ fn restore_key(keyspace: &Keyspace, db: usize, key: &[u8], target: &mut Target) 
         target.counts.locks += 1;
         return Ok(());
     };
+
     if dumped.is_capture_target && !rdb::is_queue(&payload) {
         let key = key.escape_ascii();
         writeln!(

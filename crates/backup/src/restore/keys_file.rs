@@ -13,8 +13,8 @@ use tempfile::NamedTempFile;
 
 /// A chunk ends when it reaches this size.
 const CHUNK_BYTES: usize = 2 << 20;
-/// The same for queues. They come last and together, so that no job runs before the keys that it uses have
-/// arrived.
+/// The size of a chunk of queues. They come last and together, so that no job runs before the keys that it
+/// uses have arrived.
 const QUEUE_CHUNK_BYTES: usize = 128 << 20;
 
 struct ChunkWriter {
@@ -38,7 +38,8 @@ impl ChunkWriter {
     }
 
     fn write_chunk(&mut self) -> io::Result<()> {
-        let (chunk, mut command) = (seal_chunk(std::mem::take(&mut self.steps), self.chunks), Vec::new());
+        let chunk = seal_chunk(std::mem::take(&mut self.steps), self.chunks);
+        let mut command = Vec::new();
         let number = self.chunks.to_string();
         quorate_resp::encode_command(
             &mut command,
@@ -51,13 +52,15 @@ impl ChunkWriter {
     /// Adds the steps in `file`, each of which follows its length.
     fn add_queues(&mut self, mut file: File, count: usize) -> io::Result<()> {
         file.rewind()?;
-        let (mut file, mut length) = (io::BufReader::new(file), [0; 8]);
-        (0..count).try_for_each(|_| {
+        let mut file = io::BufReader::new(file);
+        for _ in 0..count {
+            let mut length = [0; 8];
             file.read_exact(&mut length)?;
             let mut step = vec![0; u64::from_le_bytes(length) as usize];
             file.read_exact(&mut step)?;
-            self.add(&step, QUEUE_CHUNK_BYTES)
-        })
+            self.add(&step, QUEUE_CHUNK_BYTES)?;
+        }
+        Ok(())
     }
 }
 
@@ -75,27 +78,36 @@ pub(super) fn write(
         NamedTempFile::new_in(dir).with_context(|| format!("cannot create a file in {}", dir.display()))?;
     let id = format!("{:016x}", env.random.next_u64());
     let mut chunks = ChunkWriter { out: BufWriter::new(out), id, steps: Vec::new(), chunks: 0 };
-    let (mut queues, mut counts) = (BufWriter::new(tempfile::tempfile_in(dir)?), [0, 0]);
+
+    // The queues wait in a temporary file until all other keys are written.
+    let mut queues = BufWriter::new(tempfile::tempfile_in(dir)?);
+    let mut queue_count = 0;
+    let mut key_count = 0;
     let mut take_keys = |log: &mut Keyspace| {
         log.drain_keys(|step, is_queue| {
-            counts[usize::from(is_queue)] += 1;
-            match is_queue {
-                true => {
-                    queues.write_all(&(step.len() as u64).to_le_bytes()).and_then(|()| queues.write_all(step))
-                }
-                false => chunks.add(step, CHUNK_BYTES),
+            key_count += 1;
+            if !is_queue {
+                return chunks.add(step, CHUNK_BYTES);
             }
+            queue_count += 1;
+            queues.write_all(&(step.len() as u64).to_le_bytes())?;
+            queues.write_all(step)
         })?;
         chunks.end_chunk()
     };
     let scratch = || Ok(Box::new(tempfile::tempfile_in(dir)?) as _);
     let mut state =
         point_in_time::state_by_log(env, from, moment, &mut super::print_note, &scratch, &mut take_keys)?;
-    chunks.add_queues(queues.into_inner()?, counts[1])?;
-    chunks.end_chunk().and_then(|()| chunks.write_chunk())?;
+    chunks.add_queues(queues.into_inner()?, queue_count)?;
+    chunks.end_chunk()?;
+
+    // An empty chunk marks the end.
+    chunks.write_chunk()?;
     state.await_keys(&chunks.id);
+
+    // The file gets its name only when it is complete.
     let file = chunks.out.into_inner().map_err(io::IntoInnerError::into_error)?;
     file.as_file().sync_all()?;
     file.persist_noclobber(path).with_context(|| path.display().to_string())?;
-    Ok((state, counts[0] + counts[1]))
+    Ok((state, key_count))
 }

@@ -27,21 +27,27 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
         writeln!(io::stderr(), "quorate: {warning}")?;
     }
     let env = real::env().context("cannot start the disk threads")?;
+
     if command.deletions {
-        return print_deletions(
-            &point_in_time::find_mass_deletions(&env, open_source(&env, command)?.0)?,
-            false,
-        );
+        let Opened { source, .. } = open_source(&env, command)?;
+        return print_deletions(&point_in_time::find_mass_deletions(&env, source)?, false);
     }
     if command.verify {
         return verify(&env, command);
     }
     if let (Some(into), Some(pattern)) = (&command.into, &command.pattern) {
-        keys::run(command, into, pattern, || load_state(&env, open_source(&env, command)?.0, command))?;
-        return Ok(ExitCode::SUCCESS);
+        keys::run(command, into, pattern, || load_state(&env, open_source(&env, command)?.source, command))?;
+    } else {
+        restore_cluster(&env, command)?;
     }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Restores the state into a new cluster. Without `--data-dir`, only describes it.
+fn restore_cluster(env: &Env, command: &cli::Restore) -> anyhow::Result<()> {
+    // A wrong argument is reported before a large backup is read.
     if let Some(dir) = &command.data_dir {
-        quorate_replica::recovery::restore::check_empty(&env, dir)?;
+        quorate_replica::recovery::restore::check_empty(env, dir)?;
     }
     let mut predecessor = command.replace.as_deref().map(cluster_with_secret_in).transpose()?;
     if let (Some(dir), Some(path)) = (&command.data_dir, &command.keys_to) {
@@ -51,16 +57,17 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
         );
     }
 
-    let (source, condition) = open_source(&env, command)?;
+    let Opened { source, condition } = open_source(env, command)?;
     if let RecoverySource::Backups(archive) = &source {
         predecessor = predecessor.map(|it| it.with_chain(archive.chain()));
     }
+
     if let (Some(dir), Some(path)) = (&command.data_dir, &command.keys_to) {
-        let (state, keys) = keys_file::write(&env, source, target(command), path)?;
+        let (state, keys) = keys_file::write(env, source, target(command), path)?;
         let found = summary(&state, keys, condition);
         // The file fits only this attempt, and would make the next one fail.
-        let created = create_cluster(&env, state, dir, predecessor)
-            .inspect_err(|_| drop(std::fs::remove_file(path)))?;
+        let created =
+            create_cluster(env, state, dir, predecessor).inspect_err(|_| drop(std::fs::remove_file(path)))?;
         writeln!(
             io::stdout(),
             "{found}\n\
@@ -69,18 +76,19 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
              are spread, load the keys: redis-cli --pipe --pipe-timeout 0 < {}",
             path.display()
         )?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
-    let state = load_state(&env, source, command)?;
+
+    let state = load_state(env, source, command)?;
     let found = describe(&state, wall_ms(), condition);
     let then = match &command.data_dir {
         None => {
             "Nothing was written. Use --data-dir DIR to restore this state into a new cluster.".to_owned()
         }
-        Some(dir) => create_cluster(&env, state, dir, predecessor)?,
+        Some(dir) => create_cluster(env, state, dir, predecessor)?,
     };
     writeln!(io::stdout(), "{found}\n{then}")?;
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 fn cluster_with_secret_in(file: &Path) -> anyhow::Result<Predecessor> {
@@ -92,14 +100,21 @@ fn cluster_with_secret_in(file: &Path) -> anyhow::Result<Predecessor> {
     }
 }
 
-/// Opens the source, and warns of each data directory whose log is damaged. Also returns the first word of
-/// the summary.
-fn open_source(env: &Env, command: &cli::Restore) -> anyhow::Result<(RecoverySource, &'static str)> {
+/// What a restore reads from.
+struct Opened {
+    source: RecoverySource,
+    /// The first word of the summary: `whole` or `damaged`.
+    condition: &'static str,
+}
+
+/// Opens the source, and warns of each data directory whose log is damaged.
+fn open_source(env: &Env, command: &cli::Restore) -> anyhow::Result<Opened> {
     let first = Path::new(&command.from);
     let source = match &command.more[..] {
         [] => location::open(env, &command.from, &command.read)?,
         more => RecoverySource::Nodes(location::open_directories(env, first, more)?),
     };
+
     let dirs: Vec<&Path> = match &source {
         RecoverySource::Node(dir) => vec![dir.as_path()],
         RecoverySource::Nodes(_) => command.more.iter().map(PathBuf::as_path).chain([first]).collect(),
@@ -114,13 +129,15 @@ fn open_source(env: &Env, command: &cli::Restore) -> anyhow::Result<(RecoverySou
             condition = "damaged";
         }
     }
-    Ok((source, condition))
+    Ok(Opened { source, condition })
 }
 
+/// Runs `quorate restore --verify`. Fails if the location has a gap or a fault.
 fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
-    let (RecoverySource::Backups(archive), condition) = open_source(env, command)? else {
+    let Opened { source: RecoverySource::Backups(archive), condition } = open_source(env, command)? else {
         bail!("--verify needs a backup location")
     };
+
     let Verified { state, compared, daily, gaps, faults, has_log, is_unconfirmed } =
         point_in_time::verify(archive)?;
     if is_unconfirmed {
@@ -146,6 +163,7 @@ fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
     }
     lines.extend(gaps.iter().map(ToString::to_string).chain(faults.iter().cloned()));
     writeln!(io::stdout(), "{}", lines.join("\n"))?;
+
     ensure!(gaps.is_empty() && faults.is_empty(), "{} is incomplete or damaged", command.from);
     Ok(ExitCode::SUCCESS)
 }
@@ -195,14 +213,11 @@ fn summary(state: &Keyspace, keys: usize, condition: &str) -> String {
 }
 
 fn describe(state: &Keyspace, now_ms: u64, condition: &str) -> String {
-    let (mut text, time_ms) = (summary(state, state.keys(), condition), state.time_ms());
-    match state.expired_by(now_ms.max(time_ms)) - state.expired_backlog() {
-        0 => {}
-        expired => {
-            text += &format!(
-                "\n{expired} of them have expired since then, and will be deleted when a node starts"
-            )
-        }
+    let mut text = summary(state, state.keys(), condition);
+    let expired = state.expired_by(now_ms.max(state.time_ms())) - state.expired_backlog();
+    if expired > 0 {
+        text +=
+            &format!("\n{expired} of them have expired since then, and will be deleted when a node starts");
     }
     text
 }

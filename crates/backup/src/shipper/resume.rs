@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use quorate_replica::backup::position::PositionId;
 
 use super::{ShardCursor, Shipper};
-use crate::chain::start_of;
+use crate::chain::{is_log, start_of};
 use crate::history::{ChainEnds, End, Relation, compare, describe_fork, identify};
 use crate::listing::Listing;
 use crate::positions::Position;
@@ -42,6 +42,7 @@ impl Shipper<'_, '_> {
         self.cursors.resize_with(shards.max(source.shards().await?), ShardCursor::default);
         self.check_listing(listing, &[]);
         if ends.base.is_empty() {
+            // The cursors wait for the positions of the first base backup.
             return Ok(true);
         }
 
@@ -49,8 +50,15 @@ impl Shipper<'_, '_> {
             tracing::info!("the newest backup files do not identify their history: starting a base backup");
             self.require_base();
         }
+        self.place_cursors(source, &ends).await?;
+        Ok(true)
+    }
+
+    /// Places the cursor of each shard where its files end. If one shard cannot continue there, all wait for
+    /// a new base backup.
+    async fn place_cursors(&mut self, source: &mut impl Source, ends: &ChainEnds) -> anyhow::Result<()> {
         for shard in 0..self.cursors.len() {
-            let Some(cursor) = self.cursor_at_end(source, &ends, shard).await? else {
+            let Some(cursor) = self.cursor_at_end(source, ends, shard).await? else {
                 // If the other shards continued, a restore could combine their entries with another history
                 // of this one.
                 self.cursors.fill_with(ShardCursor::default);
@@ -61,7 +69,7 @@ impl Shipper<'_, '_> {
             };
             self.cursors[shard] = cursor;
         }
-        Ok(true)
+        Ok(())
     }
 
     /// The cursor after the last log file of a shard, or else after a later base backup. `None` if the log
@@ -85,6 +93,7 @@ impl Shipper<'_, '_> {
             self.require_base();
         }
 
+        // The end of the log comes first, because continuing there leaves no gap.
         for (name, End { position, relation }) in log.into_iter().chain(base) {
             if relation == Relation::Own {
                 return Ok(Some(ShardCursor::after(name, position.id)));
@@ -93,6 +102,7 @@ impl Shipper<'_, '_> {
                 continue;
             }
 
+            // The file records no identity. The log continues from the node's own position at that index.
             let own = identify(source, &name).await?;
             if own.is_known() {
                 self.require_base();
@@ -110,7 +120,8 @@ impl Shipper<'_, '_> {
         listing: &Listing,
     ) -> anyhow::Result<Option<Position>> {
         let added = listing.files.keys().filter(|name| !self.sizes.contains_key(name));
-        let newest = BTreeMap::from_iter(added.map(|name| ((name.shard, name.first.is_some()), name)));
+        // Later names replace earlier ones, so each shard keeps its last log file and its last base or mark.
+        let newest = BTreeMap::from_iter(added.map(|name| ((name.shard, is_log(name)), name)));
         for position in newest.into_values().map(|name| Position::at(name, name.ends)) {
             match compare(source, position).await? {
                 Relation::Foreign => return Ok(Some(position)),

@@ -2,6 +2,7 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use quorate_env::wall_ms;
 use quorate_keyspace::Keyspace;
 use quorate_replica::backup::position::OwnPosition;
 
