@@ -68,6 +68,7 @@ pub use view::RaftView;
 
 /// How long shutdown waits for incoming connections to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// State that all shards of a node share.
 #[derive(Clone, Default)]
 struct NodeShared {
@@ -144,10 +145,14 @@ impl Consensus {
 
     /// On shard 0: whether every shard that has entries is open, and votes normally.
     pub(super) fn trusts_all_logs(&self) -> bool {
+        debug_assert!(self.identity.is_shard_zero(), "only shard 0 decides for the whole node");
+
         let is_trusted = |shard| match self.node_shared.shards.get(shard) {
             Some(server) => server.trust.is_trusted(),
+            // Shard 0 has no registered server. Any other shard is not open yet.
             None => shard == self.shard() || self.log.state(shard).last.is_none(),
         };
+
         self.trusts_its_log() && self.log.shards().into_iter().all(is_trusted)
     }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::Env;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 
 use super::consensus::Consensus;
@@ -52,8 +52,9 @@ pub(crate) struct Promise {
 /// The contents of the file, before their checksum.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Stored {
-    /// See [`Identity::bus_cluster`]. The timeline on which the file was written.
+    /// The [timeline](Identity::bus_cluster) on which the file was written.
     bus_cluster: u64,
+    /// The index of the last entry from which requests were discarded, or 0.
     barrier: u64,
     promise: Option<Promise>,
 }
@@ -69,6 +70,14 @@ struct State {
     completed: Option<(u64, Vec<Place>)>,
     /// Another member waits for a snapshot that covers this index.
     wanted_snapshot: u64,
+}
+
+impl Stored {
+    /// Records that the discard from the entry at `barrier` is settled, which ends the promise.
+    fn settle(&mut self, barrier: u64) {
+        self.barrier = self.barrier.max(barrier);
+        self.promise = None;
+    }
 }
 
 /// The discards of one shard on this node.
@@ -105,6 +114,7 @@ impl Discards {
         {
             stored.barrier = stored.barrier.max(promise.index);
         }
+
         // A later timeline inherits the barrier with the snapshot. After a rewind to before it, its index
         // means another entry.
         let is_barrier_lost = stored.bus_cluster != identity.bus_cluster() && stored.barrier > covered;
@@ -122,6 +132,7 @@ impl Discards {
             orders.iter().map(|order| order.id.index).chain(stored.promise.map(|promise| promise.index));
         let last_index = indexes.fold(stored.barrier, u64::max).into();
         let state = Mutex::new(State { stored, ..State::default() });
+
         let discards =
             Self { env: env.clone(), path, identity, snapshots, progress, orders, last_index, state };
         if is_barrier_lost {
@@ -145,9 +156,7 @@ impl Discards {
 
     /// The index of the last entry from which requests were discarded, or 0.
     pub(crate) fn barrier(&self) -> u64 {
-        if is_injected(Bug::DiscardedRequestReplayed) {
-            return 0;
-        }
+        inject!(DiscardedRequestReplayed => return 0);
         self.state().stored.barrier
     }
 
@@ -164,7 +173,8 @@ impl Discards {
     /// holds.
     pub(crate) fn set_hold(&self, hold: Option<(u64, EntryState)>) {
         let mut state = self.state();
-        (state.hold, state.warning) = (hold, None);
+        state.hold = hold;
+        state.warning = None;
     }
 
     pub(crate) fn is_holding(&self) -> bool {
@@ -182,7 +192,7 @@ impl Discards {
 
     /// Ends the hold, once the snapshot without these requests is durable. Blocks.
     pub(crate) fn complete(&self, index: u64, places: Vec<Place>) -> io::Result<()> {
-        self.store(|stored| (stored.barrier, stored.promise) = (stored.barrier.max(index), None))?;
+        self.store(|stored| stored.settle(index))?;
         self.state().completed = Some((index, places));
         self.set_hold(None);
         Ok(())
@@ -198,32 +208,42 @@ impl Discards {
     fn replace_state(&self, index: u64, barrier: u64, excluded: Vec<String>) -> io::Result<Diverged> {
         // In this order, a crash cannot leave a state that is wrong, but seems to be past the barrier.
         self.snapshots.mark_diverged(&DivergenceMark { index: index.max(barrier), excluded })?;
-        self.store(|stored| (stored.barrier, stored.promise) = (stored.barrier.max(barrier), None))?;
+        self.store(|stored| stored.settle(barrier))?;
         Ok(Diverged::by_discard(self.identity.shard().number(), index))
     }
 
+    /// Tells another member how far this replica is with the entry at `index`.
     fn answer(&self, index: u64, has_data: bool) -> Answer {
         let mut state = self.state();
-        let entry_state = match state.hold.clone() {
-            _ if !has_data => EntryState::NoData,
-            Some((held, answer)) if held == index => answer,
-            _ if self.snapshots.newest_index() >= index => {
-                let completed = state.completed.clone().filter(|(completed, _)| *completed == index);
-                EntryState::Saved(completed.map(|(_, places)| places).unwrap_or_default())
-            }
-            _ if self.progress.has_applied(self.identity.shard().number(), index) => {
-                state.wanted_snapshot = state.wanted_snapshot.max(index);
-                EntryState::Applied
-            }
-            _ => EntryState::Pending,
-        };
+        let entry_state = if has_data { self.entry_state(&mut state, index) } else { EntryState::NoData };
         Answer { state: entry_state, barrier: state.stored.barrier }
     }
 
+    fn entry_state(&self, state: &mut State, index: u64) -> EntryState {
+        if let Some((held, answer)) = &state.hold
+            && *held == index
+        {
+            return answer.clone();
+        }
+        if self.snapshots.newest_index() >= index {
+            let completed = state.completed.clone().filter(|(completed, _)| *completed == index);
+            return EntryState::Saved(completed.map(|(_, places)| places).unwrap_or_default());
+        }
+        if self.progress.has_applied(self.identity.shard().number(), index) {
+            // The other member can copy this state only from a snapshot.
+            state.wanted_snapshot = state.wanted_snapshot.max(index);
+            return EntryState::Applied;
+        }
+        EntryState::Pending
+    }
+
+    /// Changes the file, and only then the state in memory, so that no member is told what a crash could
+    /// undo. Blocks.
     fn store(&self, change: impl FnOnce(&mut Stored)) -> io::Result<()> {
         let mut state = self.state();
         let mut stored = Stored { bus_cluster: self.identity.bus_cluster(), ..state.stored };
         change(&mut stored);
+        debug_assert!(stored.barrier >= state.stored.barrier, "the barrier moves back");
 
         let body = encode(&stored);
         let bytes = [&body[..], &crc32c::crc32c(&body).to_le_bytes()].concat();
@@ -269,20 +289,25 @@ fn read(env: &Env, path: &Path) -> io::Result<Stored> {
 impl RpcServer {
     /// Answers a member that holds before an entry.
     pub(super) fn answer_hold(&self, index: u64) -> Answer {
-        let has_data = !self.identity.is_witness() && !self.host_state.status(&self.raft).is_metadata_only;
-        self.history.discards.answer(index, has_data)
+        self.history.discards.answer(index, self.has_data())
+    }
+
+    /// Whether this node has the keys of the shard.
+    fn has_data(&self) -> bool {
+        !self.identity.is_witness() && !self.host_state.status(&self.raft).is_metadata_only
     }
 
     /// Adopts the barrier of a leader. Fails, and restarts the node, if its state may contain the request
     /// that the others have discarded.
     pub(super) fn follow_barrier(&self, leader: &HistoryReport) -> io::Result<()> {
-        let (discards, barrier) = (&self.history.discards, leader.discard_barrier);
+        let discards = &self.history.discards;
+        let barrier = leader.discard_barrier;
         // A replica that holds asks the other members itself.
         if barrier <= discards.barrier() || discards.is_holding() {
             return Ok(());
         }
 
-        let has_data = !self.identity.is_witness() && !self.host_state.status(&self.raft).is_metadata_only;
+        let has_data = self.has_data();
         if has_data {
             self.report_if_applied(barrier);
         }
@@ -290,7 +315,7 @@ impl RpcServer {
         // A replica that has not been handed the entry stops at the barrier, if it ever gets that part of the
         // log.
         let has_reached = self.history.committed().max(self.snapshots.newest_index()) >= barrier;
-        if !(has_reached && has_data) {
+        if !has_reached || !has_data {
             return discards.store(|stored| stored.barrier = stored.barrier.max(barrier));
         }
 
@@ -303,17 +328,20 @@ impl RpcServer {
     /// Reports a loss unless this node knows that it has never applied the entry from which the others have
     /// discarded a request.
     fn report_if_applied(&self, barrier: u64) {
-        let (discards, shard) = (&self.history.discards, self.shard.number());
+        let discards = &self.history.discards;
+        let shard = self.shard.number();
         let last = self.log.state(self.shard).last.map_or(0, |(index, _)| index);
         let has_entry = last.max(self.snapshots.newest_index()) >= barrier;
         // A crash or a rewind leaves no exact record.
         let is_unsure = has_entry && discards.progress.was_applied_earlier(shard, barrier).is_none();
-        let applied = match discards.progress.has_applied(shard, barrier) {
-            _ if discards.promise().is_some() => return,
-            true => "had applied",
-            false if is_unsure => "may have applied",
-            false => return,
-        };
+        let has_applied = discards.progress.has_applied(shard, barrier);
+
+        let has_promised = discards.promise().is_some();
+        if has_promised || (!has_applied && !is_unsure) {
+            return;
+        }
+
+        let applied = if has_applied { "had applied" } else { "may have applied" };
         self.identity.store_loss(&format!(
             "the other members have discarded a request of {} without this node, which {applied} it. Its \
              client may have got a reply, and later replies may have depended on it ({RUNBOOK})",

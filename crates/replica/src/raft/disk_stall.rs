@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use super::network::NS_PER_BYTE;
 
@@ -38,16 +38,20 @@ impl DiskStall {
     /// Whether an append has been in progress for longer than a slow disk needs for `unsynced_bytes`. Call it
     /// at every heartbeat.
     pub(super) fn is_stalled(&self, unsynced_bytes: impl FnOnce() -> u64) -> bool {
+        inject!(StalledDiskKeepsQuorum => return false);
+
         let completed = self.completed.load(Ordering::Relaxed);
-        if self.started.load(Ordering::Relaxed) <= completed || is_injected(Bug::StalledDiskKeepsQuorum) {
+        if self.started.load(Ordering::Relaxed) <= completed {
             return false;
         }
 
+        // Each completed append restarts the time, because a disk that makes progress does not hang.
         let mut waiting = self.waiting.lock().expect("not poisoned");
         waiting.take_if(|(completed_before, _)| *completed_before != completed);
         let (_, since) = waiting.get_or_insert_with(|| (completed, Instant::now()));
 
-        let bytes = if is_injected(Bug::HeartbeatWaitsForLargeWrite) { 0 } else { unsynced_bytes() };
+        inject!(HeartbeatWaitsForLargeWrite => return since.elapsed() > WRITE_TIME_MAX);
+        let bytes = unsynced_bytes();
         since.elapsed() > WRITE_TIME_MAX + Duration::from_nanos(bytes * NS_PER_BYTE)
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::clock;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::level::behaviour;
 
 use super::consensus::Consensus;
@@ -89,13 +89,16 @@ impl DigestHistory {
         }
     }
 
+    /// The running digest after the entry at `index`, if this replica still knows it.
     pub(crate) fn at(&self, index: u64) -> Option<u64> {
         let history = self.running.lock().expect("not poisoned");
-        let recent = history.binary_search_by_key(&index, |(index, _)| *index).ok().map(|at| history[at].1);
-        recent.or_else(|| {
-            let snapshots = self.snapshots.lock().expect("not poisoned");
-            snapshots.iter().find(|(at, _)| *at == index).map(|(_, digest)| *digest)
-        })
+        if let Ok(position) = history.binary_search_by_key(&index, |(index, _)| *index) {
+            let (_, digest) = history[position];
+            return Some(digest);
+        }
+
+        let snapshots = self.snapshots.lock().expect("not poisoned");
+        snapshots.iter().find(|(at, _)| *at == index).map(|(_, digest)| *digest)
     }
 
     pub(crate) fn set_contents(&self, point: LogPoint, state: ContentState) {
@@ -128,24 +131,18 @@ pub(crate) struct ContentsAnswer {
 }
 
 impl Consensus {
-    /// Runs until the replica stops.
+    /// Compares the newest digest with those of the voters, periodically, until the replica stops.
     pub(super) async fn compare_digests(self) {
         let mut checked = 0;
         while !self.events.tx.is_closed() {
             clock::sleep(CHECK_INTERVAL).await;
-            let newest = self.digests.newest().filter(|(index, _)| *index > checked);
-            let Some((index, own)) = newest.filter(|_| behaviour(self.level()).scales_out) else { continue };
+            let Some((index, running_digest)) = self.digests.newest() else { continue };
+            if index <= checked || !behaviour(self.level()).scales_out {
+                continue;
+            }
+
             clock::sleep(APPLY_DELAY).await;
-            let (voters, me) = (self.view().voters, self.identity.node_id());
-            let ask = async |id| match self.call(id, Request::DigestAt(index), REQUEST_TIMEOUT).await {
-                Ok(Response::Digest(digest)) => Some((id, digest?)),
-                _ => None,
-            };
-            let answers = join_all(voters.iter().copied().filter(|id| *id != me).map(ask)).await;
-            if let Some((digest, sources)) = majority(&voters, answers.into_iter().flatten())
-                && digest != own
-                && !is_injected(Bug::DivergedReplicaServes)
-                && self.are_independent(&sources, voters.len(), LogPoint { index, running_digest: own }).await
+            if let Some(sources) = self.differing_majority(LogPoint { index, running_digest }).await
                 && self.stop_as_diverged(index, &sources)
             {
                 return;
@@ -154,7 +151,25 @@ impl Consensus {
         }
     }
 
-    /// `None` for a node that is silent, or runs an older binary.
+    /// The voters that agree on another digest than `own`, if they are an independent majority.
+    async fn differing_majority(&self, own: LogPoint) -> Option<Vec<NodeId>> {
+        let voters = self.view().voters;
+        let me = self.identity.node_id();
+        let ask = async |id| match self.call(id, Request::DigestAt(own.index), REQUEST_TIMEOUT).await {
+            Ok(Response::Digest(digest)) => Some((id, digest?)),
+            _ => None,
+        };
+        let answers = join_all(voters.iter().copied().filter(|id| *id != me).map(ask)).await;
+
+        let (digest, sources) = majority(&voters, answers.into_iter().flatten())?;
+        inject!(DivergedReplicaServes => return None);
+        if digest == own.running_digest {
+            return None;
+        }
+        self.are_independent(&sources, voters.len(), own).await.then_some(sources)
+    }
+
+    /// Asks a node for its contents at a point of the log. `None` if it is silent, or runs an older binary.
     pub(crate) async fn ask_for_contents(&self, id: NodeId, point: LogPoint) -> Option<ContentsAnswer> {
         // An older binary would close the connection (R86). After the probe, the version is that of the
         // peer's current process.
@@ -174,17 +189,24 @@ impl Consensus {
     /// Whether these voters are still a majority without the unconfirmed copies among them (R205). If not,
     /// reports the divergence.
     async fn are_independent(&self, sources: &[NodeId], voters: usize, point: LogPoint) -> bool {
+        debug_assert!(sources.len() * 2 > voters, "a minority must not replace a replica");
+
         let mut count = 0;
         for id in sources {
-            count += usize::from(match self.ask_for_contents(*id, point).await {
+            let is_independent = match self.ask_for_contents(*id, point).await {
                 Some(answer) => !answer.is_copy,
+                // An older binary cannot answer the request. A newer one that is silent may be a copy.
                 None => self.identity.max_level_of(*id) < COMPARES_SINCE_LEVEL,
-            });
+            };
+            count += usize::from(is_independent);
         }
+        if count * 2 > voters {
+            return true;
+        }
+
         let shard = self.shard().number();
-        if count * 2 <= voters
-            && self.identity.integrity().update_comparisons(|all| all.diverged.insert(shard))
-        {
+        let is_first_report = self.identity.integrity().update_comparisons(|all| all.diverged.insert(shard));
+        if is_first_report {
             tracing::error!(
                 shard,
                 index = point.index,
@@ -192,7 +214,7 @@ impl Consensus {
                  recent copy"
             );
         }
-        count * 2 > voters
+        false
     }
 
     /// Stops the node, so that its next start copies the shard from one of `sources`. Returns false if that
@@ -203,6 +225,8 @@ impl Consensus {
         let others =
             members.iter().filter(|(id, _)| !sources.contains(id) && **id != self.identity.node_id());
         let excluded = others.map(|(_, member)| member.bus.clone()).collect();
+
+        // Without the mark, a restart would load the same wrong state.
         if let Err(error) = self.snapshots.mark_diverged(&DivergenceMark { index, excluded }) {
             tracing::error!(%error, "{diverged}, and that cannot be recorded");
             return false;
@@ -218,8 +242,8 @@ pub(crate) fn majority<D: Ord>(
     digests: impl Iterator<Item = (NodeId, D)>,
 ) -> Option<(D, Vec<NodeId>)> {
     let mut groups = BTreeMap::<D, Vec<NodeId>>::new();
-    digests
-        .filter(|(id, _)| voters.contains(id))
-        .for_each(|(id, digest)| groups.entry(digest).or_default().push(id));
+    for (id, digest) in digests.filter(|(id, _)| voters.contains(id)) {
+        groups.entry(digest).or_default().push(id);
+    }
     groups.into_iter().find(|(_, ids)| ids.len() * 2 > voters.len())
 }

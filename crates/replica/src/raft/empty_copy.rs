@@ -25,17 +25,21 @@ impl Consensus {
     ) -> io::Result<()> {
         let sender =
             *lost_voters.keys().next().ok_or_else(|| io::Error::other("no node is named as lost"))?;
+
         // Two nodes that do this at the same time have different states, which must not get the same log ID.
         let term = survivors.iter().map(|copy| copy.term).max().unwrap_or(0) + self.identity.node_id();
         let index = survivors.iter().map(|copy| copy.seen).max().unwrap_or(0) + 1;
         state.skip_entry((index, term), 0, 0);
+
         let last_log_id = Some(log_id(term, index));
         let last_membership = StoredMembership::new(last_log_id, Membership::of_voters(lost_voters));
         let meta = SnapshotMeta { last_log_id, last_membership };
+
         let (mut writer, _) = self.snapshots.receive(&meta);
         writer.write(file_of(&meta, &state.into_snapshot())).await?;
-        let (vote, snapshot) =
-            (Vote::new_committed(term, sender), Snapshot { meta, snapshot: writer.finish().await? });
+        let snapshot = Snapshot { meta, snapshot: writer.finish().await? };
+
+        let vote = Vote::new_committed(term, sender);
         if self.raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?.vote != vote {
             return Err(io::Error::other("its term has changed meanwhile"));
         }

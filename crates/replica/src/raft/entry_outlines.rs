@@ -23,6 +23,7 @@ pub(crate) struct EntryOutlines(Mutex<Appended>);
 /// What this run has appended.
 #[derive(Default)]
 struct Appended {
+    /// No proposal waits for an entry before this one.
     lowest_index: Option<u64>,
     /// The memberships that are not applied yet. The result of a membership change contains its membership.
     memberships: BTreeMap<LogId, Membership>,
@@ -57,7 +58,10 @@ impl EntryOutlines {
             let term = term_at(index).ok_or_else(|| missing_entry(index))?;
             let id = log_id(term, index);
             let payload = match memberships.iter().position(|(appended_id, _)| *appended_id == id) {
-                Some(position) => EntryPayload::Membership(memberships.swap_remove(position).1),
+                Some(position) => {
+                    let (_, membership) = memberships.swap_remove(position);
+                    EntryPayload::Membership(membership)
+                }
                 None => EntryPayload::Blank,
             };
             Ok(Entry { log_id: id, payload })

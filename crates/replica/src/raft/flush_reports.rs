@@ -8,7 +8,7 @@ use std::io;
 use std::sync::{Mutex, MutexGuard};
 
 use openraft::storage::IOFlushed;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use crate::types::TypeConfig;
 
@@ -45,7 +45,9 @@ impl FlushReports {
     /// Reports the write of the entries from `first_index` on, now or when the next request ends.
     pub(super) fn report(&self, first_index: u64, callback: IOFlushed<TypeConfig>, result: io::Result<()>) {
         let mut state = self.state();
-        if result.is_ok() && state.requests > 0 && state.reached < first_index {
+        // A request that has already reached these entries may have been the last one to end.
+        let will_be_released = state.requests > 0 && state.reached < first_index;
+        if result.is_ok() && will_be_released {
             state.held = Some(callback);
         } else {
             drop(state);
@@ -65,10 +67,12 @@ impl FlushReports {
         is_to_voter: bool,
     ) -> Option<SentRequest<'_>> {
         let mut state = self.state();
-        (term == state.term).then(|| {
-            state.requests += usize::from(is_to_voter);
-            SentRequest { reports: self, term, last_index, is_to_voter }
-        })
+        if term != state.term {
+            return None;
+        }
+
+        state.requests += usize::from(is_to_voter);
+        Some(SentRequest { reports: self, term, last_index, is_to_voter })
     }
 
     /// Must be called with each vote that this node stores.
@@ -85,13 +89,18 @@ impl FlushReports {
 impl Drop for SentRequest<'_> {
     fn drop(&mut self) {
         let mut state = self.reports.state();
-        if state.term == self.term {
-            state.requests -= usize::from(self.is_to_voter);
-            state.reached = state.reached.max(self.last_index);
-            let held = state.held.take_if(|_| !is_injected(Bug::FlushReportNeverReleased));
-            drop(state);
-            release(held);
+        // The vote of a later term has released the report, and has reset the count.
+        if state.term != self.term {
+            return;
         }
+
+        state.requests -= usize::from(self.is_to_voter);
+        state.reached = state.reached.max(self.last_index);
+        inject!(FlushReportNeverReleased => return);
+
+        let held = state.held.take();
+        drop(state);
+        release(held);
     }
 }
 

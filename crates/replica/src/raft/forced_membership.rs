@@ -13,7 +13,7 @@ use openraft::raft::AppendEntriesRequest;
 use super::Raft;
 use super::consensus::Consensus;
 use super::recovering_voter::{LogTrust, log_status};
-use crate::transport::messages::{ForcedVoters, Request, Response};
+use crate::transport::messages::{ForcedVoters, LogStatus, Request, Response};
 use crate::types::{Entry, Member, Membership, NodeId, Vote, log_id, shared_members, term_of};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,7 +50,8 @@ impl SurvivingCopy {
     #[must_use]
     pub fn can_update(&self, other: &Self) -> bool {
         let (purged_term, purged_index) = self.purged.unwrap_or(self.last);
-        self.has_data || (other.last.0 >= purged_term && other.last.1 >= purged_index)
+        let (other_term, other_index) = other.last;
+        self.has_data || (other_term >= purged_term && other_index >= purged_index)
     }
 }
 
@@ -62,30 +63,36 @@ pub(super) fn last_purged(raft: &Raft) -> (u64, u64) {
 impl Consensus {
     /// Asks a node what it has of this shard. Returns `None` if it does not respond.
     pub async fn surviving_copy(&self, node: NodeId) -> Option<SurvivingCopy> {
-        let (log, copy) = if node == self.identity.node_id() {
-            (
-                log_status(&self.raft, self.identity.run(), &self.trust).await?,
-                self.host_state.status(&self.raft),
-            )
+        let log = self.log_status_of(node).await?;
+        let copy = if node == self.identity.node_id() {
+            self.host_state.status(&self.raft)
         } else {
-            let Ok(Response::LogStatus(log)) = self.call(node, Request::LogStatus, STATUS_TIMEOUT).await
-            else {
-                return None;
-            };
-            (log, self.copy_status_of(node).await?)
+            self.copy_status_of(node).await?
         };
-        let last = log.last.map_or((0, 0), |id| (term_of(&id), id.index));
+        let (last_term, last_index) = log.last.map_or((0, 0), |id| (term_of(&id), id.index));
+
         Some(SurvivingCopy {
             node,
-            last,
+            last: (last_term, last_index),
             has_data: !copy.is_metadata_only,
             is_trusted: log.doubts.is_trusted(),
-            seen: self.probe(node).await.ok()?.applied.max(last.1),
+            // A non-hosting node may have heard of entries beyond its log.
+            seen: self.probe(node).await.ok()?.applied.max(last_index),
             voters: log.voters,
             is_loading: copy.is_loading,
             term: log.term,
             purged: if self.view().is_witness(node) { self.last_purged_on(node).await } else { None },
         })
+    }
+
+    async fn log_status_of(&self, node: NodeId) -> Option<LogStatus> {
+        if node == self.identity.node_id() {
+            return log_status(&self.raft, self.identity.run(), &self.trust).await;
+        }
+        match self.call(node, Request::LogStatus, STATUS_TIMEOUT).await {
+            Ok(Response::LogStatus(status)) => Some(status),
+            _ => None,
+        }
     }
 
     async fn last_purged_on(&self, node: NodeId) -> Option<(u64, u64)> {
@@ -110,9 +117,11 @@ impl Consensus {
         voters: BTreeMap<NodeId, Member>,
         lost: Vec<NodeId>,
     ) -> Result<(), String> {
+        // Every survivor must accept the term, and no entry of it may exist yet.
         let term = survivors.iter().map(|copy| copy.term + 1).fold(self.identity.timeline().term, u64::max);
         let seen = survivors.iter().map(|copy| copy.seen).max().unwrap_or(0);
         let request = ForcedVoters { after: best.last, term, seen, voters, lost };
+
         if best.node == self.identity.node_id() {
             return force(&self.raft, &self.trust, request).await;
         }
@@ -126,20 +135,19 @@ impl Consensus {
 
 /// Appends the forced membership to this node's log, and starts an election.
 pub(super) async fn force(raft: &Raft, trust: &LogTrust, request: ForcedVoters) -> Result<(), String> {
-    let ForcedVoters { after, term, seen, voters, lost } = request;
-    let old = raft.metrics().borrow_watched().membership_config.clone();
-    let members = old.membership().nodes().filter(|(id, _)| !lost.contains(id));
-    let members: BTreeMap<_, _> =
-        members.map(|(id, member)| (*id, member.clone())).chain(shared_members(voters.clone())).collect();
-    let membership = Membership::new(vec![voters.into_keys().collect()], members)?;
-    // Blank entries take the place of the lost ones, so that no node sees the log's index decrease.
-    let blanks =
-        (after.1 + 1..=seen).map(|index| Entry { log_id: log_id(term, index), payload: EntryPayload::Blank });
-    let last = Entry { log_id: log_id(term, seen + 1), payload: EntryPayload::Membership(membership) };
-    let prev_log_id = Some(log_id(after.0, after.1));
+    let ForcedVoters { after: (after_term, after_index), term, seen, voters, lost } = request;
+    let membership = forced_membership(raft, voters, &lost)?;
+
+    // The caller has chosen this copy by its last entry.
+    let prev_log_id = Some(log_id(after_term, after_index));
     if raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok() != Some(prev_log_id) {
         return Err("its log has changed meanwhile".to_owned());
     }
+
+    // Blank entries take the place of the lost ones, so that no node sees the log's index decrease.
+    let blanks = (after_index + 1..=seen)
+        .map(|index| Entry { log_id: log_id(term, index), payload: EntryPayload::Blank });
+    let last = Entry { log_id: log_id(term, seen + 1), payload: EntryPayload::Membership(membership) };
     let request = AppendEntriesRequest {
         vote: Vote::new_committed(term, lost.first().copied().unwrap_or(0)),
         prev_log_id,
@@ -149,8 +157,23 @@ pub(super) async fn force(raft: &Raft, trust: &LogTrust, request: ForcedVoters) 
     if raft.append_entries(request).await.map_err(|e| e.to_string())?.is_err() {
         return Err("its term has changed meanwhile".to_owned());
     }
-    tracing::warn!(after = after.1, term, "forced recovery: the shard continues from this node's log");
+    tracing::warn!(after = after_index, term, "forced recovery: the shard continues from this node's log");
+
+    // This log defines the history from here on, so it lacks nothing.
     trust.mark_trusted();
     raft.runtime_config().elect(true);
     raft.trigger().elect(false).await.map_err(|e| e.to_string())
+}
+
+/// This node's last membership with these voters, and without the `lost` members.
+fn forced_membership(
+    raft: &Raft,
+    voters: BTreeMap<NodeId, Member>,
+    lost: &[NodeId],
+) -> Result<Membership, String> {
+    let old = raft.metrics().borrow_watched().membership_config.clone();
+    let survivors = old.membership().nodes().filter(|(id, _)| !lost.contains(id));
+    let members: BTreeMap<_, _> =
+        survivors.map(|(id, member)| (*id, member.clone())).chain(shared_members(voters.clone())).collect();
+    Membership::new(vec![voters.into_keys().collect()], members).map_err(str::to_owned)
 }

@@ -47,7 +47,8 @@ impl Drop for Forwarder {
     }
 }
 
-pub(crate) async fn run_forwarder(
+/// Keeps a connection to the leader open, until the task is aborted.
+async fn run_forwarder(
     peers: Peers,
     to: NodeId,
     mut batches: mpsc::UnboundedReceiver<Bytes>,
@@ -55,25 +56,28 @@ pub(crate) async fn run_forwarder(
 ) {
     loop {
         match peers.dial(to, Class::Forward).await {
-            Ok(c) => {
+            Ok(connection) => {
                 on_event(Event::Forwarding { open: true });
-                let error = forward_over(c, &mut batches, &on_event).await;
+                let error = forward_over(connection, &mut batches, &on_event).await;
                 on_event(Event::Forwarding { open: false });
                 tracing::debug!(peer = to, %error, "forward connection ended");
             }
             Err(error) => tracing::debug!(peer = to, %error, "cannot reach the leader"),
         }
+
         quorate_env::sleep(RECONNECT_DELAY).await;
+        // These batches would overtake any that the connection has lost. The gateway node resends them all.
         while batches.try_recv().is_ok() {}
     }
 }
 
-pub(crate) async fn forward_over(
-    c: Connection,
+/// Sends batches and reports refusals until the connection ends. Returns why it did.
+async fn forward_over(
+    connection: Connection,
     batches: &mut mpsc::UnboundedReceiver<Bytes>,
     on_event: &(impl Fn(Event) + Send),
 ) -> io::Error {
-    let Connection { mut reader, mut writer, .. } = c;
+    let Connection { mut reader, mut writer, .. } = connection;
     loop {
         tokio::select! {
             biased;
@@ -90,6 +94,8 @@ pub(crate) async fn forward_over(
                 if next.is_none() {
                     return io::ErrorKind::Interrupted.into();
                 }
+
+                // Write all queued batches together.
                 while let Some(batch) = next {
                     writer.push_shared(vec![batch]);
                     next = batches.try_recv().ok();

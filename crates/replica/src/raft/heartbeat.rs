@@ -21,20 +21,28 @@ const IDLE_INTERVAL_MAX: Duration = Duration::from_millis(100);
 impl Leadership {
     /// Drives heartbeats and the quorum check until the Raft group stops.
     pub(crate) async fn run_heartbeats(self) {
-        let (heartbeat, (election_min, lease)) = (self.timing.heartbeat, self.timing.election);
-        let idle = heartbeat.max(IDLE_INTERVAL_MAX.min(lease / IDLE_BEATS_PER_LEASE));
-        let (mut changes, metrics) = (self.raft.server_metrics(), self.raft.metrics());
-        let (mut silence, mut written) = (QuorumCheck::default(), None);
+        let busy_interval = self.timing.heartbeat;
+        let (election_min, lease) = self.timing.election;
+        let idle_interval = busy_interval.max(IDLE_INTERVAL_MAX.min(lease / IDLE_BEATS_PER_LEASE));
+
+        let mut changes = self.raft.server_metrics();
+        let metrics = self.raft.metrics();
+        let mut quorum_check = QuorumCheck::default();
+        let mut previous_last_index = None;
         loop {
-            self.check(&mut silence);
+            self.check(&mut quorum_check);
+
             let leads = changes.borrow_watched().state == ServerState::Leader;
             let mut period = election_min;
             if leads {
-                let last = metrics.borrow_watched().last_log_index;
-                let is_idle = std::mem::replace(&mut written, last) == last;
-                period = self.raft_clock.stretch(heartbeat).max(if is_idle { idle } else { heartbeat });
+                let last_index = metrics.borrow_watched().last_log_index;
+                let interval = if last_index == previous_last_index { idle_interval } else { busy_interval };
+                previous_last_index = last_index;
+                period = self.raft_clock.stretch(busy_interval).max(interval);
                 let _ = self.raft.trigger().heartbeat().await;
             }
+
+            // A change of leader ends the wait, so that a new leader sends its first heartbeat at once.
             if let Ok(Err(_stopped)) = clock::timeout_at(clock::next_beat(period), changes.changed()).await {
                 return;
             }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
+use openraft::{RaftMetrics, ServerState};
 use quorate_env::Instant;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use super::Raft;
 use super::regions::RegionLease;
@@ -20,7 +20,7 @@ use crate::runtime::adaptive_timeouts::RaftClock;
 use crate::timing::Timing;
 use crate::transport::Peers;
 use crate::transport::messages::Request;
-use crate::types::{LogId, NodeId};
+use crate::types::{LogId, NodeId, TypeConfig};
 
 /// Timeout of a probe that measures the round-trip time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,6 +45,17 @@ impl Announced {
     pub(crate) fn end_terms_before(&self, term: u64) {
         self.term.fetch_max(term, Ordering::SeqCst);
     }
+
+    /// Whether no follower can have applied an entry after `index`, and replied from that state.
+    fn has_no_commit_after(&self, index: u64) -> bool {
+        inject!(InlineReadBeforeApply => return true);
+        self.committed.load(Ordering::SeqCst) <= index
+    }
+
+    /// Whether this node has neither transferred the leadership of `term` nor voted in a later term.
+    fn has_not_ended(&self, term: u64) -> bool {
+        self.term.load(Ordering::SeqCst) <= term
+    }
 }
 
 /// The leader lease and the quorum check of one shard.
@@ -62,13 +73,21 @@ pub(crate) struct Leadership {
     pub(crate) region_lease: RegionLease,
 }
 
+/// The length of the leader lease at one moment.
+#[derive(Clone, Copy)]
+struct Lease {
+    /// The length on openraft's clock.
+    length: Duration,
+    /// The value of [`Leadership::lease_changes`] for which that length is valid.
+    changes: u64,
+}
+
 impl Leadership {
-    /// The length of the lease on openraft's clock, and the value of [`Self::lease_changes`] for which it is
-    /// valid.
-    fn lease(&self) -> (Duration, u64) {
+    fn lease(&self) -> Lease {
+        // Read first, so that a change during the computation invalidates the result.
         let promise_changes = self.peers.promises.changes();
         let (length, clock_changes) = self.raft_clock.lease(self.real_lease());
-        (length, promise_changes + clock_changes)
+        Lease { length, changes: promise_changes + clock_changes }
     }
 
     /// The length of the lease in real time.
@@ -76,12 +95,10 @@ impl Leadership {
         if !self.timing.lease_reads {
             return Duration::ZERO;
         }
-        if is_injected(Bug::NoLeaseMargin) {
-            return self.timing.election.1;
-        }
-        if is_injected(Bug::LeaseIgnoresPromises) {
-            return self.timing.election.1.mul_f64(1.0 - self.timing.drift);
-        }
+
+        let (_, election_max) = self.timing.election;
+        inject!(NoLeaseMargin => return election_max);
+        inject!(LeaseIgnoresPromises => return election_max.mul_f64(1.0 - self.timing.drift));
         self.peers.promises.lease()
     }
 
@@ -94,20 +111,31 @@ impl Leadership {
     /// leader's own term follows all that earlier leaders have committed. Unlike [`Self::read_index`], this
     /// involves no other task.
     pub(crate) fn is_current(&self, term: u64, index: u64) -> bool {
-        let ((age, changes), metrics) = (self.lease(), self.raft.metrics());
+        let lease = self.lease();
+        let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
+
+        let leads_term = metrics.state == ServerState::Leader && metrics.current_term == term;
+        leads_term
+            && self.excludes_other_leaders(&metrics, lease)
+            && self.announced.has_no_commit_after(index)
+            && self.announced.has_not_ended(term)
+            && self.region_lease.is_valid()
+    }
+
+    /// Whether no other node can have been elected, provided that this one leads.
+    fn excludes_other_leaders(&self, metrics: &RaftMetrics<TypeConfig>, lease: Lease) -> bool {
+        inject!(InlineReadAfterLease => return true);
+
+        let has_lease =
+            metrics.last_quorum_acked.is_some_and(|at| self.raft_clock.now() < at.0 + lease.length)
+                && self.lease_changes() == lease.changes;
+
         let is_only_voter = || {
             let mut voters = metrics.membership_config.membership().voter_sets().iter().flatten();
             voters.all(|id| *id == metrics.id)
         };
-        let has_lease = metrics.last_quorum_acked.is_some_and(|at| self.raft_clock.now() < at.0 + age)
-            && self.lease_changes() == changes;
-        (metrics.state, metrics.current_term) == (ServerState::Leader, term)
-            && (has_lease || is_only_voter() || is_injected(Bug::InlineReadAfterLease))
-            && (self.announced.committed.load(Ordering::SeqCst) <= index
-                || is_injected(Bug::InlineReadBeforeApply))
-            && self.announced.term.load(Ordering::SeqCst) <= term
-            && self.region_lease.is_valid()
+        has_lease || is_only_voter()
     }
 
     /// Returns the read index: the entry that a linearizable read must wait for. While the leader lease is
@@ -120,10 +148,14 @@ impl Leadership {
                     "the primary region has no lease from the standby region or the arbiter".to_owned()
                 );
             }
-            let (age, changes) = self.lease();
-            let option = LinearizerOption::new(Some(age), true).with_wait_timeout(self.timing.election.1);
+
+            let lease = self.lease();
+            let (_, election_max) = self.timing.election;
+            let option = LinearizerOption::new(Some(lease.length), true).with_wait_timeout(election_max);
             let linearizer = self.raft.get_read_linearizer(option).await.map_err(|e| e.to_string())?;
-            if self.lease_changes() == changes {
+
+            // If the lease has become shorter meanwhile, openraft may have relied on an expired one.
+            if self.lease_changes() == lease.changes {
                 return Ok(linearizer.read_log_id().index());
             }
         }
@@ -132,29 +164,36 @@ impl Leadership {
     /// Adapts the timeouts to the network, and mutes or unmutes the leader.
     pub(crate) fn check(&self, silence: &mut QuorumCheck) {
         let me = self.peers.identity().node_id();
-        let (voters, heard) = {
+        let (voters, leads) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             let voters: Vec<NodeId> = metrics.membership_config.membership().voter_ids().collect();
-            let leads = metrics.state == ServerState::Leader && voters.len() > 1;
+            let needs_quorum = metrics.state == ServerState::Leader && voters.len() > 1;
             let heard = metrics.last_quorum_acked.map(|at| self.raft_clock.real(at.0));
-            (voters, leads.then_some((metrics.current_term, heard)))
+            (voters, needs_quorum.then_some((metrics.current_term, heard)))
         };
         self.adapt_to_network(&voters.into_iter().filter(|id| *id != me).collect::<Vec<_>>());
-        let max_wait = self.raft_clock.stretch(self.timing.election.1) * 3;
-        let is_silent = silence.should_be_silent(heard, QUORUM_LOSS_TIMEOUT.max(max_wait), max_wait);
+
+        // The followers wait out their promise and then a random timeout, before the election even starts.
+        let (_, election_max) = self.timing.election;
+        let election_time = self.raft_clock.stretch(election_max) * 3;
+        let is_silent =
+            silence.should_be_silent(leads, QUORUM_LOSS_TIMEOUT.max(election_time), election_time);
         if is_silent && !self.is_silent.load(Ordering::Relaxed) {
             tracing::warn!(
                 "this node is the leader, but no majority responds: pausing heartbeats so that another node \
                  can be elected"
             );
         }
-        self.is_silent.store(is_silent && !is_injected(Bug::HeartbeatsWithoutQuorum), Ordering::Relaxed);
+
+        inject!(HeartbeatsWithoutQuorum => return self.is_silent.store(false, Ordering::Relaxed));
+        self.is_silent.store(is_silent, Ordering::Relaxed);
     }
 
     /// The round-trip time to a majority, counting this node. `None` if no majority responds.
     pub(crate) fn round_trip(&self) -> Option<Duration> {
-        let (me, metrics) = (self.peers.identity().node_id(), self.raft.metrics());
+        let me = self.peers.identity().node_id();
+        let metrics = self.raft.metrics();
         let membership = metrics.borrow_watched().membership_config.clone();
         let others: Vec<_> = membership.voter_ids().filter(|id| *id != me).collect();
         if others.is_empty() { Some(Duration::ZERO) } else { self.round_trip_among(&others) }
@@ -164,9 +203,13 @@ impl Leadership {
         let mut times: Vec<_> =
             others.iter().filter_map(|id| self.peers.round_trip(*id).estimate()).collect();
         times.sort_unstable();
-        times.get(others.len().div_ceil(2).checked_sub(1)?).copied()
+
+        // This node and half of the others are a majority.
+        let responses_needed = others.len().div_ceil(2);
+        times.get(responses_needed.checked_sub(1)?).copied()
     }
 
+    /// Measures the round trips to the other voters, and adapts openraft's clock to them.
     fn adapt_to_network(&self, others: &[NodeId]) {
         for &id in others {
             if self.peers.round_trip(id).is_due() {
@@ -174,9 +217,9 @@ impl Leadership {
                 tokio::spawn(async move { drop(peers.call(id, Request::Probe, PROBE_TIMEOUT).await) });
             }
         }
-        if let Some(round_trip) = self.round_trip_among(others)
-            && !is_injected(Bug::TimeoutsAreFixed)
-        {
+
+        if let Some(round_trip) = self.round_trip_among(others) {
+            inject!(TimeoutsAreFixed => return);
             self.raft_clock.adapt(round_trip);
         }
     }
@@ -191,6 +234,7 @@ impl Leadership {
 pub(crate) struct QuorumCheck {
     /// The term that this node leads in, and when it last had a quorum or resumed sending.
     since: Option<(u64, Instant)>,
+    /// The end of the current silence.
     until: Option<Instant>,
 }
 
@@ -208,13 +252,17 @@ impl QuorumCheck {
             *self = Self::default();
             return false;
         };
+
+        // A new leader gets the full time, even if the last response of a majority is older.
         let since = self.since.filter(|(before, _)| *before == term).map_or(now, |(_, since)| since);
         let since = heard.map_or(since, |heard| heard.max(since));
         self.since = Some((term, since));
+
         if self.until.is_some_and(|until| now < until) {
             return true;
         }
         if self.until.take().is_some() {
+            // The silence has ended without another leader, so this one gets the full time again.
             self.since = Some((term, now));
         } else if now - since > max_wait {
             self.until = Some(now + silence);

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::{Log, ShardId};
 
 use crate::types::{NodeId, StoredMembership};
@@ -27,9 +27,9 @@ pub(super) struct LearnerSync {
 impl LearnerSync {
     /// Returns when the member may get the entries up to `index`.
     pub(super) async fn wait_for(&self, index: u64) -> io::Result<()> {
-        if is_injected(Bug::LearnerAheadOfFsync) || is_injected(Bug::LearnerAheadOfOnlyVoter) {
-            return Ok(());
-        }
+        inject!(LearnerAheadOfFsync => return Ok(()));
+        inject!(LearnerAheadOfOnlyVoter => return Ok(()));
+
         while !self.is_voter() && self.log.awaits_periodic_sync(self.shard, index) {
             if !self.log.is_writable() {
                 return Err(io::Error::other("the log has stopped"));
@@ -40,8 +40,8 @@ impl LearnerSync {
         Ok(())
     }
 
-    /// A voter that is being demoted counts as a learner, because the entry that demotes it may already be in
-    /// the log.
+    /// Whether the member is a voter. One that is being demoted counts as a learner, because the entry that
+    /// demotes it may already be in the log.
     pub(super) fn is_voter(&self) -> bool {
         let stored = self.membership.lock().expect("not poisoned");
         stored.membership().voter_sets().last().is_some_and(|voters| voters.contains(&self.target))

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::stream::{self, Stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, RaftLogReader};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::{Bug, inject, is_injected};
 use quorate_keyspace::batch;
 use quorate_log::{Log, ShardId};
 use tokio::sync::oneshot;
@@ -81,6 +81,7 @@ impl LogStorage {
         if records.first().is_none_or(|first| first.index != range.start) {
             return Err(missing_entry(range.start));
         }
+
         self.log.release(self.shard, range.start + records.len() as u64);
         Ok(records)
     }
@@ -104,9 +105,12 @@ impl LogStorage {
                 let _ = tx.send(result);
             }),
         );
-        // Completions run in call order, so the result of the append is available.
-        let both = move |synced| done(rx.try_recv().map_err(io::Error::other).flatten().and(synced));
-        self.log.sync(Box::new(both));
+
+        self.log.sync(Box::new(move |synced| {
+            // Completions run in call order, so the result of the append is available.
+            let appended = rx.try_recv().map_err(io::Error::other).flatten();
+            done(appended.and(synced));
+        }));
     }
 
     fn vote(&self) -> io::Result<Option<Vote>> {
@@ -132,6 +136,7 @@ pub(crate) async fn read_records(
         } else {
             step = reading.step();
         }
+
         if let Some(records) = step? {
             return Ok(records);
         }
@@ -146,11 +151,13 @@ fn needs_fsync(record: &quorate_log::Entry) -> bool {
         return batch::is_synced(&record.payload);
     }
 
-    // The fsync of a term's first entry would hide the second bug, because it covers the truncation before
-    // that entry.
+    // `SnapshotBeforeLog` needs this too: the fsync of a term's first entry would hide that bug, because it
+    // covers the truncation before the entry.
     if is_injected(Bug::FirstEntryOfTermNotSynced) || is_injected(Bug::SnapshotBeforeLog) {
         return record.kind == EntryKind::Membership as u8;
     }
+
+    // A membership, or the blank entry that starts a term.
     true
 }
 
@@ -189,13 +196,9 @@ impl RaftLogReader<TypeConfig> for LogStorage {
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        let mut vote = self.vote()?;
-        if let Some(vote) = &mut vote
-            && is_injected(Bug::VoteAfterRestart)
-        {
-            // openraft renews the promise of a committed vote when it starts.
-            vote.committed = false;
-        }
+        let vote = self.vote()?;
+        // openraft renews the promise of a committed vote when it starts, which would hide this bug.
+        inject!(VoteAfterRestart => return Ok(vote.map(|vote| Vote { committed: false, ..vote })));
         Ok(vote)
     }
 
@@ -214,9 +217,11 @@ impl RaftLogReader<TypeConfig> for LogStorage {
             }
             entries => entries?,
         };
+
+        inject!(LearnerAheadOfOnlyVoter => return Ok(entries));
         // After a power failure the longest log must win, and a learner cannot win. So a single voter sends
         // only durable entries.
-        if self.is_only_voter.load(Ordering::Relaxed) && !is_injected(Bug::LearnerAheadOfOnlyVoter) {
+        if self.is_only_voter.load(Ordering::Relaxed) {
             durable(|done| self.log.sync(done)).await?;
         }
         Ok(entries)
@@ -238,8 +243,10 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        // Inline reads of an earlier term must end before this vote can elect another leader.
         self.announced.end_terms_before(vote.leader_id.term);
         self.flush_reports.on_vote(vote.leader_id.term);
+
         if is_injected(Bug::ForgetVote) && !vote.committed {
             return Ok(());
         }
@@ -255,16 +262,17 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             if let EntryPayload::Normal(batch) = &entry.payload { batch.checksum } else { None }
         };
         let entries = entries.into_iter().inspect(|entry| self.outlines.record(entry));
-        let records: Vec<_> = entries.map(|e| (encode_entry(&e), checksum(&e))).collect();
+        let records: Vec<_> = entries.map(|entry| (encode_entry(&entry), checksum(&entry))).collect();
 
-        // The only voter commits alone, even while a request to a former voter has not ended.
+        // The report of the write may wait for a voter's response. But the only voter commits alone, even
+        // while a request to a former voter has not ended.
         let first_index = records.first().map(|(record, _)| record.index);
-        let may_wait = first_index.filter(|_| !self.is_only_voter.load(Ordering::Relaxed));
+        let may_wait_from = first_index.filter(|_| !self.is_only_voter.load(Ordering::Relaxed));
         let reports = self.flush_reports.clone();
         let disk_stall = self.disk_stall.clone();
         let done = move |result| {
             disk_stall.complete_append();
-            match may_wait {
+            match may_wait_from {
                 Some(first_index) => reports.report(first_index, callback, result),
                 None => callback.io_completed(result),
             }
@@ -290,10 +298,12 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     /// Log compaction: drops the entries that a snapshot covers. A snapshot beyond the end of the log
     /// replaces the whole log.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
+        // History checks need the positions of these entries after they are gone (R5).
         let point = (upto.index, term_of(&upto));
         if let Some(history) = &self.history {
             history.summary.before_purge(point);
         }
+
         let last = self.log.state(self.shard).last;
         if last.is_some_and(|(index, _)| index > upto.index) {
             self.log.purge(self.shard, point, Box::new(log_failure));

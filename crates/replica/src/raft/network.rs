@@ -1,13 +1,19 @@
 //! Implements openraft's network on the cluster bus: pipelined replication, heartbeats, votes and snapshot
 //! transfers.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `pipeline` | one replication stream: requests in flight, and the delay of commit-only requests |
+//! | `snapshot` | sends a snapshot, and resumes an interrupted transfer |
 
-use std::collections::VecDeque;
-use std::future::{Future, poll_fn};
+mod pipeline;
+mod snapshot;
+
+use std::future::Future;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::Poll;
 use std::time::Duration;
 
 use anyerror::AnyError;
@@ -22,34 +28,28 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate_env::Instant;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::{Bug, inject, is_injected};
 use quorate_log::{Log, ShardId};
+use tokio::sync::watch;
 
-use quorate_keyspace::level::behaviour;
-
-use super::flush_reports::{FlushReports, SentRequest};
+use super::flush_reports::FlushReports;
 use super::history::History;
 use super::leader_lease::Announced;
 use super::learner_sync::LearnerSync;
 use super::revert_checks::disown_forgotten_vote;
-use crate::codec::{decode, encode, v5};
 use crate::runtime::adaptive_timeouts::{self, RaftClock};
 use crate::runtime::lazy_poll::LazyPoll;
 use crate::runtime::mpsc;
-use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore, Verifier};
+use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore};
 use crate::transport::history::exchanges_reports;
-use crate::transport::messages::{LogStatus, Request, Response, SnapshotHeader};
-use crate::transport::{Class, Connection, Peers, decode_append_reply, encode_append};
-use crate::types::{LogId, Member, NodeId, Role, SnapshotMeta, StoredMembership, TypeConfig, Vote};
+use crate::transport::messages::{LogStatus, Request, Response};
+use crate::transport::{Class, Connection, Peers};
+use crate::types::{LogId, Member, NodeId, Role, StoredMembership, TypeConfig, Vote};
+
+pub(crate) use snapshot::{SnapshotContents, send_snapshot};
 
 /// The maximum number of append requests in flight on one connection.
 const PIPELINE_MAX: usize = 64;
-/// How long a request that only advances the commit index is delayed. A request with entries that follows in
-/// time carries the index for free.
-const COMMIT_DELAY: Duration = Duration::from_millis(2);
-/// The commit of a request of this size is not delayed. The follower then applies it at the same time as the
-/// leader, and not while it should acknowledge the next one.
-const PROMPT_COMMIT_BYTES: usize = 16 << 10;
 /// The delay before reconnecting to an unreachable follower.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// The maximum backoff of the shards other than shard 0, of which there may be many.
@@ -84,10 +84,13 @@ pub(crate) struct Network {
 impl Network {
     fn client(&self, target: NodeId, node: &Member, purpose: Purpose) -> PeerClient {
         self.peers.set_addr(target, node);
+
         let membership = self.membership.lock().expect("not poisoned");
         let own = membership.membership().member(self.peers.identity().node_id());
-        let is_remote = own.is_some_and(|own| own.region != node.region)
+        let is_in_other_region = own.is_some_and(|own| own.region != node.region);
+        let is_remote = is_in_other_region
             || self.peers.round_trip(target).estimate().is_some_and(|time| time >= REMOTE_ROUND_TRIP_MIN);
+
         PeerClient {
             peers: self.peers.clone(),
             snapshots: self.snapshots.clone(),
@@ -175,21 +178,108 @@ fn unexpected(response: Response) -> RPCError<TypeConfig> {
 }
 
 impl PeerClient {
+    /// Sends a request on the control connection.
     async fn call(&self, request: Request) -> Rpc<Response> {
-        match &request {
-            Request::Heartbeat(heartbeat) => self.announced.commit(heartbeat.leader_commit),
-            Request::Transfer(transfer) if !is_injected(Bug::InlineReadDuringTransfer) => {
-                self.announced.end_terms_before(transfer.from_leader().leader_id.term + 1);
-            }
-            _ => {}
-        }
+        self.announce(&request);
         let limit = self.peers.round_trip(self.target).timeout(REQUEST_TIMEOUT);
         self.peers.call(self.target, request, limit).await.map_err(|e| unreachable(&e))
     }
 
-    /// Opens the connection for entries.
-    async fn dial(&self) -> io::Result<Connection> {
-        self.history.dial_as_leader(&self.peers, self.target, Class::Log).await
+    /// Records what a request tells another node, before it leaves. Otherwise an inline read could be older
+    /// than a reply of that node.
+    fn announce(&self, request: &Request) {
+        match request {
+            Request::Heartbeat(heartbeat) => self.announced.commit(heartbeat.leader_commit),
+            Request::Transfer(transfer) => {
+                inject!(InlineReadDuringTransfer => return);
+                self.announced.end_terms_before(transfer.from_leader().leader_id.term + 1);
+            }
+            _ => {}
+        }
+    }
+
+    /// Fails while this leader is silent, so that the nodes that have a quorum can elect another.
+    fn check_not_silent(&self) -> io::Result<()> {
+        if self.is_silent.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::HostUnreachable.into());
+        }
+        Ok(())
+    }
+
+    /// Returns a connection for entries, and the signal that the follower has fallen too far behind.
+    async fn connect(&self) -> io::Result<(Connection, watch::Receiver<()>)> {
+        // A failure below closes the idle connection.
+        let idle = self.idle.as_ref().and_then(|idle| idle.lock().expect("not poisoned").take());
+        self.check_not_silent()?;
+        let too_far_behind = self.peers.replication_closed(self.target)?;
+
+        let connection = match idle {
+            Some(connection) => connection,
+            None => self.history.dial_as_leader(&self.peers, self.target, Class::Log).await?,
+        };
+        Ok((connection, too_far_behind))
+    }
+
+    /// Starts a task that sends the requests of `input`, and returns their responses. Dropping the result
+    /// ends the task and closes the connection.
+    fn start_stream<S>(
+        &self,
+        connection: Connection,
+        mut too_far_behind: watch::Receiver<()>,
+        input: S,
+    ) -> BoxStream<'static, Appended>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let target = self.target;
+        let run = connection.run;
+        let peers = self.peers.clone();
+        let is_follower_waiting = move || peers.is_waiting(target);
+        // The record lets the handshake refuse a follower that returns with less than it acknowledged (R143).
+        let identity = self.peers.identity().clone();
+        let record_acknowledged = move |term, index| {
+            identity.record_acknowledged(term, target, run, index).map_err(io::Error::other)
+        };
+
+        let (tx, rx) = mpsc::channel(PIPELINE_MAX);
+        let idle = self.idle.clone();
+        let announced = self.announced.clone();
+        let learner_sync = self.learner_sync.clone();
+        let flush_reports = self.flush_reports.clone();
+        let task = async move {
+            let is_too_far_behind = pin!(too_far_behind.changed());
+            let pumped = tokio::select! {
+                biased;
+                Ok(()) = LazyPoll::new(is_too_far_behind) => {
+                    Err(io::Error::other("the follower is too far behind"))
+                }
+                pumped = pipeline::pump(
+                    connection,
+                    input,
+                    &tx,
+                    &announced,
+                    &learner_sync,
+                    &flush_reports,
+                    is_follower_waiting,
+                    record_acknowledged,
+                ) => pumped,
+            };
+            match (pumped, idle) {
+                (Err(error), _) => drop(tx.send(Err(unreachable(&error))).await),
+                (Ok(connection), Some(idle)) => *idle.lock().expect("not poisoned") = connection,
+                (Ok(_), None) => {}
+            }
+        };
+        tokio::spawn(adaptive_timeouts::scope(self.raft_clock.clone(), task));
+
+        // An acknowledgement renews the leader lease, whose length depends on the run that has sent it (R3).
+        let promises = self.peers.promises.clone();
+        let responses = rx.inspect(move |response| {
+            if response.is_ok() {
+                promises.record_acknowledgement(target, run);
+            }
+        });
+        responses.fuse().boxed()
     }
 
     /// Fails if this node is no longer a voter, and the other node does not need it as a leader. `last` is
@@ -200,7 +290,8 @@ impl PeerClient {
     /// log as their [floor](super::recovering_voter). Otherwise it would only delay the election of a leader
     /// that accepts writes.
     async fn check_candidacy(&self, last: Option<LogId>) -> Rpc<()> {
-        if self.is_voter.load(Ordering::Relaxed) || is_injected(Bug::FormerVoterIsElected) {
+        inject!(FormerVoterIsElected => return Ok(()));
+        if self.is_voter.load(Ordering::Relaxed) {
             return Ok(());
         }
 
@@ -217,6 +308,7 @@ impl PeerClient {
         }
     }
 
+    /// Requests a vote or a pre-vote, with a report on this node's history if the voter understands one.
     async fn request_vote(
         &self,
         request: VoteRequest<TypeConfig>,
@@ -225,8 +317,9 @@ impl PeerClient {
         self.check_candidacy(request.last_log_id).await?;
 
         // A pre-vote is for the next term.
-        let own =
-            Vote::new(request.vote.leader_id.term - u64::from(is_pre_vote), request.vote.leader_id.voted_for);
+        let candidate = request.vote.leader_id;
+        let own = Vote::new(candidate.term - u64::from(is_pre_vote), candidate.voted_for);
+
         let identity = self.peers.identity();
         let request = if exchanges_reports(identity, identity.max_level_of(self.target)) {
             Request::Campaign {
@@ -237,6 +330,7 @@ impl PeerClient {
         } else {
             Request::for_vote(request, is_pre_vote)
         };
+
         match self.call(request).await? {
             Response::Vote(mut response) => {
                 disown_forgotten_vote(&mut response.vote, own);
@@ -287,70 +381,26 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            let is_silent = self.is_silent.clone();
-            let silence = move || match is_silent.load(Ordering::Relaxed) {
-                true => Err(io::Error::from(io::ErrorKind::HostUnreachable)),
-                false => Ok(()),
-            };
+            // A heartbeat is a control request, so that large appends do not delay it.
             if self.purpose == Purpose::Heartbeat {
-                silence().map_err(|e| unreachable(&e))?;
+                self.check_not_silent().map_err(|e| unreachable(&e))?;
                 let Some(request) = input.next().await else {
                     return Ok(futures_util::stream::empty().boxed());
                 };
                 let result = self.heartbeat(request, &option).await;
                 return Ok(futures_util::stream::once(async { result }).boxed());
             }
+
             if let Some(at) = self.dial_from.take() {
                 quorate_env::sleep_until(at).await;
             }
-            let idle = self.idle.clone();
-            let attempt = async {
-                let open = idle.as_ref().and_then(|idle| idle.lock().expect("not poisoned").take());
-                silence()?;
-                let ends = self.peers.replication_closed(self.target)?;
-                match open {
-                    Some(connection) => Ok((connection, ends)),
-                    None => Ok((self.dial().await?, ends)),
-                }
-            };
-            let (connection, mut ends) = match attempt.await {
-                Ok(connected) => connected,
-                Err(e) => {
+            match self.connect().await {
+                Ok((connection, too_far_behind)) => Ok(self.start_stream(connection, too_far_behind, input)),
+                Err(error) => {
                     self.dial_from = Some(Instant::now() + RECONNECT_DELAY);
-                    return Err(unreachable(&e));
+                    Err(unreachable(&error))
                 }
-            };
-            let (tx, rx) = mpsc::channel(PIPELINE_MAX);
-            let (peers, target) = (self.peers.clone(), self.target);
-            let eager = move || peers.is_waiting(target);
-            let announced = self.announced.clone();
-            let (identity, run) = (self.peers.identity().clone(), connection.run);
-            let note = move |term, index| {
-                identity.record_acknowledged(term, target, run, index).map_err(io::Error::other)
-            };
-            let (learner_sync, reports) = (self.learner_sync.clone(), self.flush_reports.clone());
-            // Dropping the stream drops the receiver, which ends this task and closes the connection.
-            let pump = async move {
-                let too_far_behind = pin!(ends.changed());
-                let pumped = tokio::select! {
-                    biased;
-                    Ok(()) = LazyPoll::new(too_far_behind) => Err(io::Error::other("the follower is too far behind")),
-                    pumped = pump(connection, input, &tx, &announced, (&learner_sync, &reports), eager, note) => pumped,
-                };
-                match (pumped, idle) {
-                    (Err(error), _) => drop(tx.send(Err(unreachable(&error))).await),
-                    (Ok(connection), Some(idle)) => *idle.lock().expect("not poisoned") = connection,
-                    (Ok(_), None) => {}
-                }
-            };
-            tokio::spawn(adaptive_timeouts::scope(self.raft_clock.clone(), pump));
-            let promises = self.peers.promises.clone();
-            let responses = rx.inspect(move |response| {
-                if response.is_ok() {
-                    promises.record_acknowledgement(target, run);
-                }
-            });
-            Ok(responses.fuse().boxed())
+            }
         })
     }
 
@@ -423,242 +473,4 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             Some((*pause * 2).min(longest))
         })))
     }
-}
-
-/// An append message that awaits its response.
-struct InFlight<'a> {
-    sent: Instant,
-    /// The vote of the leader that sent it.
-    vote: Vote,
-    /// The timeout of the response.
-    timeout: Duration,
-    /// It only repeats the previous message with a new commit index. Its success tells openraft nothing, so
-    /// openraft does not get it.
-    is_repetition: bool,
-    /// Its end releases the report of the leader's own write.
-    request: Option<SentRequest<'a>>,
-}
-
-/// Pipelines requests and yields their responses in order. `note` receives the term and the acknowledged
-/// index before openraft does; if it fails, the stream ends. Returns the connection if the follower has
-/// accepted every request.
-async fn pump<S>(
-    connection: Connection,
-    input: S,
-    answers: &mpsc::Sender<Appended>,
-    announced: &Announced,
-    (learner_sync, flush_reports): (&LearnerSync, &FlushReports),
-    eager: impl Fn() -> bool,
-    note: impl Fn(u64, u64) -> io::Result<()>,
-) -> io::Result<Option<Connection>>
-where
-    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
-{
-    let Connection { reader, mut writer, run, max_level, last_index } = connection;
-    let mut reader = LazyPoll::new(reader);
-    // Commit-only requests are merged into the next message. openraft applies the response to that message to
-    // them too.
-    let mut outstanding: VecDeque<InFlight<'_>> = VecDeque::new();
-    let mut held: Option<AppendEntriesRequest<TypeConfig>> = None;
-    // The last large entry that was sent, until the follower has been told that it is committed.
-    let mut large: Option<LogId> = None;
-    let (mut open, mut is_withheld) = (true, false);
-    // The last entry that this stream has sent, or has asked the follower about.
-    let mut sent_up_to: Option<LogId> = None;
-    let mut commit_due = pin!(quorate_env::sleep(COMMIT_DELAY));
-    // It is not set for each message, because a timer costs more than a small message does.
-    let stall_check = pin!(quorate_env::sleep(STALL_TIMEOUT));
-    let mut stall_check = LazyPoll::new(stall_check);
-    let mut input = LazyPoll::new(input);
-    let mut closed = LazyPoll::new(poll_fn(|cx| answers.poll_closed(cx)));
-    while open || held.is_some() || !outstanding.is_empty() {
-        let send = tokio::select! {
-            biased;
-            message = reader.next_message(), if !outstanding.is_empty() => {
-                let mut next = Some(message?.ok_or(io::ErrorKind::UnexpectedEof)?);
-                while let Some(message) = next {
-                    let to = outstanding.pop_front().ok_or(io::ErrorKind::InvalidData)?;
-                    let result = screen_result(decode_append_reply(&message)?, to.vote);
-                    drop(to.request);
-                    let is_refused = result.is_err();
-                    is_withheld = !is_refused && to.is_repetition;
-                    if !is_withheld {
-                        if let Ok(Some(last)) = &result {
-                            note(to.vote.leader_id.term, last.index)?;
-                        }
-                        if answers.send(Ok(result)).await.is_err() || is_refused {
-                            return Ok(None);
-                        }
-                    }
-                    next = reader.inner().buffered()?;
-                }
-                continue;
-            }
-            request = input.next(), if open && outstanding.len() < PIPELINE_MAX => {
-                let Some(request) = request else { open = false; continue };
-                held = None;
-                let commits_large = large.is_some() && large <= request.leader_commit;
-                // Delay a commit-only request if the follower is not waiting for it, or if a response is due
-                // that may bring more to send.
-                if request.entries.is_empty() && !(commits_large || eager() && outstanding.is_empty()) {
-                    held = Some(request);
-                    commit_due.as_mut().reset(Instant::now() + COMMIT_DELAY);
-                    continue;
-                }
-                request
-            }
-            // The response has arrived, and there is nothing to merge the delayed request into.
-            () = std::future::ready(()), if held.is_some() && outstanding.is_empty() && eager() => {
-                held.take().expect("checked by the guard")
-            }
-            () = &mut closed => return Ok(None),
-            () = &mut commit_due, if held.is_some() => held.take().expect("checked by the guard"),
-            () = &mut stall_check, if !outstanding.is_empty() => {
-                let now = Instant::now();
-                let deadline = outstanding[0].sent + outstanding[0].timeout;
-                if now >= deadline {
-                    return Err(io::ErrorKind::TimedOut.into());
-                }
-                stall_check.inner().as_mut().reset(deadline.min(now + STALL_TIMEOUT));
-                continue;
-            }
-        };
-        if let Some(last) = send.entries.last() {
-            learner_sync.wait_for(last.log_id.index).await?;
-        }
-        announced.commit(send.leader_commit);
-        encode_append(&mut writer, &send);
-        large = large.filter(|large| Some(*large) > send.leader_commit);
-        if writer.buffered_bytes() >= PROMPT_COMMIT_BYTES {
-            large = send.entries.last().map(|entry| entry.log_id);
-        }
-        let max_wait = STALL_TIMEOUT + Duration::from_nanos(writer.buffered_bytes() as u64 * NS_PER_BYTE);
-        let sent = Instant::now();
-        let last = send.entries.last().map(|e| e.log_id).or(send.prev_log_id);
-        let is_repetition =
-            std::mem::replace(&mut sent_up_to, last) == last && last.is_some() && send.entries.is_empty();
-        let request = last.filter(|_| !is_repetition).and_then(|last| {
-            flush_reports.begin_request(send.vote.leader_id.term, last.index, learner_sync.is_voter())
-        });
-        outstanding.push_back(InFlight { sent, vote: send.vote, timeout: max_wait, is_repetition, request });
-        let mut flush = pin!(writer.flush());
-        // The socket nearly always accepts the message at once, which needs no timer.
-        match poll_fn(|cx| Poll::Ready(flush.as_mut().poll(cx))).await {
-            Poll::Ready(flushed) => flushed?,
-            Poll::Pending => {
-                quorate_env::timeout(max_wait, flush).await.map_err(|_| io::ErrorKind::TimedOut)??
-            }
-        }
-        if is_injected(Bug::AcknowledgeBeforeMajority) {
-            let _ = answers.send(Ok(Ok(last))).await;
-        }
-    }
-    // openraft backs off after a stream whose last request has no response.
-    if is_withheld {
-        _ = answers.send(Ok(Ok(sent_up_to))).await;
-    }
-    Ok(Some(Connection { reader: reader.into_inner(), writer, run, max_level, last_index }))
-}
-
-/// The contents of a snapshot transfer.
-pub(crate) enum SnapshotContents {
-    File(SnapshotFile),
-    MetadataOnly,
-}
-
-pub(crate) async fn send_snapshot(
-    peers: &Peers,
-    history: &History,
-    store: &SnapshotStore,
-    to: NodeId,
-    vote: Vote,
-    meta: SnapshotMeta,
-    contents: SnapshotContents,
-) -> io::Result<Vote> {
-    if matches!(contents, SnapshotContents::File(_)) && peers.identity().is_witness() {
-        return Err(io::Error::other("a witness has no data to send"));
-    }
-    let c = history.dial_as_leader(peers, to, Class::Snapshot).await?;
-    let _sending = store.send();
-    let _pin = match &contents {
-        SnapshotContents::File(file) => Some(store.pin(file)),
-        SnapshotContents::MetadataOnly => None,
-    };
-    // A peer that loses power leaves the connection open, and the snapshot timeout is long. So abort when the
-    // peer restarts.
-    let restarted = peers.identity().superseded(to, c.run);
-    tokio::select! {
-        sent = transfer_snapshot(peers, store, to, c, vote, meta, contents) => sent,
-        () = restarted => Err(io::Error::new(io::ErrorKind::ConnectionReset, "the peer was restarted")),
-    }
-}
-
-async fn transfer_snapshot(
-    peers: &Peers,
-    store: &SnapshotStore,
-    to: NodeId,
-    mut c: Connection,
-    vote: Vote,
-    meta: SnapshotMeta,
-    contents: SnapshotContents,
-) -> io::Result<Vote> {
-    let (metadata_only, last) =
-        (crate::snapshot::metadata_only(&meta), meta.last_log_id.map(|last| last.index));
-    let bytes =
-        if let SnapshotContents::File(file) = &contents { file.bytes } else { metadata_only.len() as u64 };
-    let shard = peers.identity().shard_prefix().map(|group| group.shard);
-    tracing::info!(peer = to, bytes, shard, "sending a snapshot");
-    let can_resume =
-        behaviour(peers.identity().max_level_of(to).min(peers.identity().max_level())).scales_out;
-    c.writer.push(&[&encode(&SnapshotHeader { vote, meta, bytes }), if can_resume { &[1] } else { &[] }]);
-    let read = |offset| match &contents {
-        SnapshotContents::File(file) => {
-            let read = store.read_raw(file, offset);
-            if !read.as_ref().is_ok_and(|chunk| !chunk.is_empty())
-                && store.expected_file().is_some_and(|(newest, _)| newest.path == file.path)
-            {
-                peers.identity().integrity().suspect();
-            }
-            read
-        }
-        SnapshotContents::MetadataOnly => Ok(metadata_only.clone()),
-    };
-    let (mut offset, mut verifier) = (0, Verifier::default());
-    if can_resume {
-        c.writer.flush().await?;
-        let received: (u64, u32) = decode(&c.reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?)?;
-        let mut crc = 0;
-        while offset < received.0.min(bytes) {
-            let chunk =
-                Some(read(offset)?).filter(|chunk| !chunk.is_empty()).ok_or(io::ErrorKind::UnexpectedEof)?;
-            verifier.check(&chunk).inspect_err(|_| peers.identity().integrity().suspect())?;
-            (offset, crc) = (offset + chunk.len() as u64, crc32c::crc32c_append(crc, &chunk));
-            tokio::task::yield_now().await;
-        }
-        if (offset, crc) != received {
-            (offset, verifier) = (0, Verifier::default());
-        } else if offset > 0 {
-            tracing::info!(peer = to, offset, shard, "resuming a snapshot transfer");
-        }
-        c.writer.push(&[&encode(&offset)]);
-        c.writer.flush().await?;
-    }
-    while offset < bytes {
-        let chunk = read(offset)?;
-        if chunk.is_empty() {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        verifier.check(&chunk).inspect_err(|_| peers.identity().integrity().suspect())?;
-        offset += chunk.len() as u64;
-        c.writer.push(&[&chunk]);
-        c.writer.flush().await?;
-        tokio::task::yield_now().await;
-    }
-    let answer = c.reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-    let answer = v5::decode::<Result<Vote, String>>(&answer)?.map_err(io::Error::other)?;
-    if let (true, Some(last)) = (answer == vote, last) {
-        let term = vote.leader_id().term;
-        peers.identity().record_acknowledged(term, to, c.run, last).map_err(io::Error::other)?;
-    }
-    Ok(answer)
 }

@@ -57,13 +57,18 @@ impl Inbox {
                 receiver.get_or_insert_with(|| self.subscriber_counts.receive_from(from)).note(change);
                 continue;
             }
+
+            // A message that is larger than the inbox takes all of it. Otherwise it would wait for ever.
             let publication = Publication::decode(&message)?;
             let size = (message.len() + MESSAGE_OVERHEAD).min(INBOX_BYTES_MAX);
             let permit = self.capacity.clone().acquire_many_owned(size as u32).await.expect("never closed");
             let held = InboxPermit { _permit: permit };
+
+            // The lock covers the send, so that no newer connection can publish in between.
             let mut newest = self.newest.lock().expect("not poisoned");
             let last = newest.entry(from).or_default();
-            if number < *last || self.events.send(Event::Published(publication, held)).is_err() {
+            let is_superseded = number < *last;
+            if is_superseded || self.events.send(Event::Published(publication, held)).is_err() {
                 return Ok(());
             }
             *last = number;

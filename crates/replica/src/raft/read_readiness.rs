@@ -58,9 +58,11 @@ impl ReadFreshness {
     fn record_at(&self, asked: Instant, now: impl FnOnce() -> Instant) {
         let previous = self.asked.fetch_max(asked.as_nanos(), Ordering::Relaxed);
         let gap = Duration::from_nanos(asked.as_nanos().saturating_sub(previous));
+
         if previous > 0 && self.is_outage(gap) {
-            let (full, used) = (gap.min(GRACE_MAX), self.grace_used.load(Ordering::Relaxed));
-            let grace = if Duration::from_nanos(used) < full * GRACE_PERIODS_MAX { full } else { GRACE_MIN };
+            let full = gap.min(GRACE_MAX);
+            let used = Duration::from_nanos(self.grace_used.load(Ordering::Relaxed));
+            let grace = if used < full * GRACE_PERIODS_MAX { full } else { GRACE_MIN };
             self.grace_end.fetch_max((now() + grace).as_nanos(), Ordering::Relaxed);
         } else if asked.as_nanos() < self.grace_end.load(Ordering::Relaxed) {
             self.grace_used.fetch_add(gap.as_nanos() as u64, Ordering::Relaxed);
@@ -84,7 +86,7 @@ impl ReadFreshness {
             || Instant::now().as_nanos() < self.grace_end.load(Ordering::Relaxed)
     }
 
-    /// The time since then, or `None` if no read has completed in this run.
+    /// The time since the last completed read was requested, or `None` if no read has completed in this run.
     pub(crate) fn age(&self) -> Option<Duration> {
         let asked = self.asked.load(Ordering::Relaxed);
         (asked > 0).then(|| Instant::from_nanos(asked).elapsed())

@@ -102,7 +102,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::raft::VoteRequest;
 use quorate_env::{Instant, clock};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use super::Raft;
 use super::consensus::Consensus;
@@ -147,59 +147,95 @@ pub(crate) enum NoFloor {
     OnlyVoterDistrusted,
 }
 
+impl NoFloor {
+    /// The reason, if the operator may have to act.
+    fn reason_for_operator(self) -> Option<&'static str> {
+        match self {
+            Self::MajorityDiscarded => Some("a majority of the voters has lost log entries to damage"),
+            Self::OnlyVoterDistrusted => {
+                Some("this node is the only voter in its log, and lacks acknowledged entries")
+            }
+            Self::Changed | Self::HasLeader | Self::TrustedMajority | Self::NoVoter => None,
+        }
+    }
+}
+
 /// The nodes that must respond to node `me`, given the responses so far, which include its own.
 pub(crate) fn required(me: NodeId, round: &Round) -> BTreeSet<NodeId> {
     // An older log may name nodes that have been removed and never respond.
-    let oldest = if is_injected(Bug::RecoveringVotersAwaitRemovedNode) { None } else { round[&me].last };
+    let mut oldest = round[&me].last;
+    inject!(RecoveringVotersAwaitRemovedNode => oldest = None);
     let current = || round.values().filter(|status| status.last >= oldest);
 
-    let voters: BTreeSet<NodeId> = current().flat_map(|s| s.voters.iter().flatten()).copied().collect();
+    let voters: BTreeSet<NodeId> =
+        current().flat_map(|status| status.voters.iter().flatten()).copied().collect();
     if voters.len() > 1 {
         return voters;
     }
-    let members = current().flat_map(|s| s.members.iter()).copied();
+
+    // A single voter may have lost the promotion of any member.
+    let members = current().flat_map(|status| status.members.iter()).copied();
     voters.into_iter().chain(members).collect()
 }
 
 /// Whether two complete rounds came from the same runs of the same nodes.
 pub(crate) fn have_same_runs(first: &Round, second: &Round) -> bool {
-    let runs = |round: &Round| round.iter().map(|(id, s)| (*id, s.run)).collect::<Vec<_>>();
+    let runs = |round: &Round| round.iter().map(|(id, status)| (*id, status.run)).collect::<Vec<_>>();
     runs(first) == runs(second)
 }
 
 /// Computes the floor of node `me` from two complete rounds.
 pub(crate) fn floor(me: NodeId, first: &Round, second: &Round) -> Result<VoteFloor, NoFloor> {
+    // The proof needs one moment at which each voter is already in the run of its second response.
     if !have_same_runs(first, second) {
         return Err(NoFloor::Changed);
     }
-    if second.values().any(|s| s.leads) {
+    if second.values().any(|status| status.leads) {
         return Err(NoFloor::HasLeader);
     }
-    let longest = second.iter().max_by_key(|(id, s)| (s.last, std::cmp::Reverse(**id)));
+
+    // The longest log has the latest membership. Among equal logs, the lowest node ID is named.
+    let longest = second.iter().max_by_key(|(id, status)| (status.last, std::cmp::Reverse(**id)));
     let (&holder, longest) = longest.ok_or(NoFloor::NoVoter)?;
     let last = longest.last.ok_or(NoFloor::NoVoter)?;
-    if !longest.voters.iter().any(|half| half.contains(&me)) {
+    let voter_sets = &longest.voters;
+    if !voter_sets.iter().any(|voters| voters.contains(&me)) {
         return Err(NoFloor::NoVoter);
     }
-    let is_sure = |id: &&NodeId| second.get(id).is_some_and(|s| s.doubts.is_trusted());
-    let suffices = |half: &BTreeSet<NodeId>| half.iter().filter(is_sure).count() * 2 > half.len();
-    if longest.voters.iter().all(suffices) {
+
+    // An election under a joint configuration needs a majority of each set.
+    if voter_sets.iter().all(|voters| has_majority(voters, second, |doubts| doubts.is_trusted())) {
         return Err(NoFloor::TrustedMajority);
     }
-    let has_discarded = |id: &&NodeId| second.get(id).is_some_and(|s| s.doubts.discarded);
-    if longest.voters.iter().any(|half| half.iter().filter(has_discarded).count() * 2 > half.len()) {
+    // A committed entry may have been only on the voters whose logs were cut (R141).
+    if voter_sets.iter().any(|voters| has_majority(voters, second, |doubts| doubts.discarded)) {
         return Err(NoFloor::MajorityDiscarded);
     }
-    let is_alone = longest.voters.iter().flatten().all(|id| *id == me);
-    if is_alone && second[&me].doubts.distrusted && !is_injected(Bug::DistrustedVoterElectsAlone) {
+    if is_distrusted_only_voter(me, voter_sets, second) {
         return Err(NoFloor::OnlyVoterDistrusted);
     }
-    Ok(VoteFloor { last, holder, may_have_lost_unsynced: second.values().any(|s| s.doubts.unsynced) })
+
+    let may_have_lost_unsynced = second.values().any(|status| status.doubts.unsynced);
+    Ok(VoteFloor { last, holder, may_have_lost_unsynced })
+}
+
+/// Whether more than half of `voters` have responded with doubts that satisfy `condition`.
+fn has_majority(voters: &BTreeSet<NodeId>, round: &Round, condition: impl Fn(LogDoubts) -> bool) -> bool {
+    let responses = voters.iter().filter_map(|id| round.get(id));
+    responses.filter(|status| condition(status.doubts)).count() * 2 > voters.len()
+}
+
+/// Whether node `me` is the only voter, by a data directory that may predate the other voters.
+fn is_distrusted_only_voter(me: NodeId, voter_sets: &[BTreeSet<NodeId>], round: &Round) -> bool {
+    inject!(DistrustedVoterElectsAlone => return false);
+    voter_sets.iter().flatten().all(|id| *id == me) && round[&me].doubts.distrusted
 }
 
 /// The greatest term that any of the nodes can have seen.
 pub(crate) fn greatest_term(round: &Round) -> u64 {
-    round.values().map(|s| s.term.max(s.last.map_or(0, |last| term_of(&last)))).max().unwrap_or(0)
+    // A node that has lost its vote still has the terms of its entries.
+    let term_of_node = |status: &LogStatus| status.term.max(status.last.map_or(0, |last| term_of(&last)));
+    round.values().map(term_of_node).max().unwrap_or(0)
 }
 
 /// Whether this node's log and vote can be trusted. Shared by the Raft tasks and the RPC server.
@@ -218,9 +254,12 @@ pub(crate) struct LogTrust {
 
 impl LogTrust {
     pub(crate) fn new(doubts: LogDoubts) -> Self {
+        let mut distrusted = doubts.distrusted;
+        inject!(RestartHidesDistrust => distrusted = false);
+
         Self {
             recovered: doubts,
-            distrusted: AtomicBool::new(doubts.distrusted && !is_injected(Bug::RestartHidesDistrust)),
+            distrusted: AtomicBool::new(distrusted),
             trusted: AtomicBool::new(doubts.is_trusted()),
             vote_known: AtomicBool::new(!doubts.vote),
             floor: Mutex::default(),
@@ -250,9 +289,8 @@ impl LogTrust {
     /// Records a leadership transfer. The leader commits nothing more in its term even if the transfer fails,
     /// so recovering voters must not wait for it.
     pub(crate) fn resign(&self, term: u64) {
-        if !is_injected(Bug::RecoveringVotersAwaitOldLeader) {
-            self.resigned.store(term, Ordering::Relaxed);
-        }
+        inject!(RecoveringVotersAwaitOldLeader => return);
+        self.resigned.store(term, Ordering::Relaxed);
     }
 
     /// Whether this node may take part in Raft at all: acknowledge, vote or follow a leader.
@@ -263,7 +301,10 @@ impl LogTrust {
     /// Whether this node's recovery state permits a vote for a log that ends at `last`. Only trusted voters
     /// vote in a leadership transfer.
     pub(crate) fn allows(&self, last: Option<&LogId>, is_transfer: bool) -> bool {
-        self.is_trusted() || !is_transfer && self.floor().is_some_and(|floor| last >= Some(&floor.last))
+        if self.is_trusted() {
+            return true;
+        }
+        !is_transfer && self.floor().is_some_and(|floor| last >= Some(&floor.last))
     }
 
     pub(crate) fn floor(&self) -> Option<VoteFloor> {
@@ -283,20 +324,33 @@ impl LogTrust {
 
 /// This node's log status, or `None` if Raft has stopped.
 pub(crate) async fn log_status(raft: &Raft, run: (u64, u64), trust: &LogTrust) -> Option<LogStatus> {
-    let (doubts, resigned) = (trust.doubts(), trust.resigned.load(Ordering::Relaxed));
-    let look = move |s: &openraft::RaftState<TypeConfig>| {
-        let membership = s.membership_state.effective().membership();
+    let doubts = trust.doubts();
+    let resigned_term = trust.resigned.load(Ordering::Relaxed);
+
+    // The metrics lag behind. The proof needs a response that covers every entry of this run so far.
+    let status_of = move |state: &openraft::RaftState<TypeConfig>| {
+        let membership = state.membership_state.effective().membership();
+        let term = state.vote_ref().leader_id.term;
         LogStatus {
             run,
             doubts,
-            leads: s.server_state == ServerState::Leader && s.vote_ref().leader_id.term != resigned,
-            term: s.vote_ref().leader_id.term,
-            last: s.log_ids.last().copied(),
+            leads: state.server_state == ServerState::Leader && term != resigned_term,
+            term,
+            last: state.log_ids.last().copied(),
             voters: membership.voter_sets().clone(),
             members: membership.nodes().map(|(id, _)| *id).collect(),
         }
     };
-    raft.with_raft_state(look).await.ok()
+    raft.with_raft_state(status_of).await.ok()
+}
+
+/// The index that a recovering voter must see committed before it is trusted again.
+#[derive(Clone, Copy)]
+struct CatchUpGoal {
+    /// The term of the leader that was asked. The goal does not hold for another leader.
+    term: u64,
+    /// The end of that leader's log.
+    index: u64,
 }
 
 /// Logs a warning unless it repeats the previous one.
@@ -322,60 +376,64 @@ impl Consensus {
              leader"
                 .to_owned(),
         );
+
         let since = Instant::now();
-        let (mut before, mut goal): (Option<Round>, _) = (None, None);
+        let mut previous_round: Option<Round> = None;
+        let mut goal = None;
         while !self.has_caught_up(trust, &mut goal).await {
             let round = match self.poll_voters(trust).await {
                 Ok(round) => Some(round),
                 Err(silent) => {
+                    // A silent voter may have a longer log, or be the holder of the floor.
                     self.drop_floor(trust);
                     if since.elapsed() > WARN_AFTER {
-                        let who = silent.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
-                        logger.warn(format!(
-                            "there is no leader to catch up with, and not all voters respond (missing: node \
-                             {who}). If a majority may have lost log entries, all voters must respond. If \
-                             one is permanently lost, see `quorate recover`"
-                        ));
+                        logger.warn(silent_voters_warning(&silent));
                     }
                     None
                 }
             };
-            if let (Some(first), Some(second)) = (&before, &round) {
+            if let (Some(first), Some(second)) = (&previous_round, &round) {
                 self.update_floor(trust, first, second, &mut logger).await;
             }
-            before = round;
+
+            previous_round = round;
             clock::sleep(ROUND_INTERVAL).await;
         }
+        debug_assert!(trust.knows_its_vote(), "a node with a lost vote becomes trusted");
+
+        // The report needs the floor, which ends with the recovery.
         self.report_takeover(trust);
         trust.mark_trusted();
         self.mark_recovered();
         tracing::info!("caught up: this node votes again");
     }
 
-    /// Whether this node's log has every entry that the leader had when it was first asked. `goal` keeps its
-    /// term and that index.
+    /// Whether this node's log has every entry that the leader had when it was first asked. `goal` keeps that
+    /// response between calls.
     ///
     /// The leader's commit index is not enough: it may yet commit an entry by an acknowledgement of this
     /// node's earlier run (R143).
-    async fn has_caught_up(&self, trust: &LogTrust, goal: &mut Option<(u64, u64)>) -> bool {
+    async fn has_caught_up(&self, trust: &LogTrust, goal: &mut Option<CatchUpGoal>) -> bool {
         let view = self.view();
-        if !trust.knows_its_vote() || view.leader.is_none() {
+        let Some(leader) = view.leader else { return false };
+        if !trust.knows_its_vote() {
             return false;
         }
         // A non-hosting node has a snapshot that covers everything it acknowledged as a voter.
         if self.host_state.leader_view().is_some() {
             return true;
         }
-        if goal.is_none_or(|(term, _)| term != view.term) {
+
+        if goal.is_none_or(|goal| goal.term != view.term) {
             // A leader returns a read index only after it has committed an entry of its own term.
-            let (Some(leader), Some(read)) = (view.leader, self.read_index(view.leader).await) else {
-                return false;
-            };
+            let Some(read) = self.read_index(Some(leader)).await else { return false };
             let Ok(probe) = self.probe(leader).await else { return false };
-            *goal = Some((view.term, read.index.max(probe.last)));
+            *goal = Some(CatchUpGoal { term: view.term, index: read.index.max(probe.last) });
         }
+
+        // The term may have changed during the requests.
         let view = self.view();
-        goal.is_some_and(|(term, index)| term == view.term && view.committed >= index)
+        goal.is_some_and(|goal| goal.term == view.term && view.committed >= goal.index)
     }
 
     /// Polls all voters. The error lists those that did not respond.
@@ -383,12 +441,15 @@ impl Consensus {
         let me = self.identity.node_id();
         let own = log_status(&self.raft, self.identity.run(), trust).await.ok_or_else(|| vec![me])?;
         let mut round = Round::from([(me, own)]);
+
+        // Each response may name further voters.
         loop {
             let missing: Vec<_> =
                 required(me, &round).into_iter().filter(|id| !round.contains_key(id)).collect();
             if missing.is_empty() {
                 return Ok(round);
             }
+
             let ask = |id: NodeId| async move {
                 match self.call(id, Request::LogStatus, REQUEST_TIMEOUT).await {
                     Ok(Response::LogStatus(status)) => Ok((id, status)),
@@ -396,7 +457,7 @@ impl Consensus {
                 }
             };
             let answers = futures_util::future::join_all(missing.into_iter().map(ask)).await;
-            let silent: Vec<_> = answers.iter().filter_map(|a| a.as_ref().err().copied()).collect();
+            let silent: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().err().copied()).collect();
             if !silent.is_empty() {
                 return Err(silent);
             }
@@ -406,37 +467,39 @@ impl Consensus {
 
     /// Sets or drops the floor after two complete rounds.
     async fn update_floor(&self, trust: &LogTrust, first: &Round, second: &Round, logger: &mut DedupLogger) {
+        // The node must leave every term in which it may have voted before it votes again.
         if !trust.knows_its_vote() {
             if !have_same_runs(first, second) || !self.raise_term(second).await {
                 return;
             }
             trust.vote_known.store(true, Ordering::Relaxed);
         }
-        let me = self.identity.node_id();
+
         // This node may have become distrusted while it waited for the responses.
-        if second[&me].doubts != trust.doubts() {
+        let me = self.identity.node_id();
+        let own = &second[&me];
+        if own.doubts != trust.doubts() {
             return self.drop_floor(trust);
         }
 
-        let floor = floor(me, first, second);
-        let reason = match floor {
-            Err(NoFloor::MajorityDiscarded) => {
-                Some("a majority of the voters has lost log entries to damage")
+        let floor = match floor(me, first, second) {
+            Ok(floor) => floor,
+            Err(no_floor) => {
+                if let Some(reason) = no_floor.reason_for_operator() {
+                    logger.warn(format!("{reason}, so no leader is elected. See `quorate recover`"));
+                }
+                return self.drop_floor(trust);
             }
-            Err(NoFloor::OnlyVoterDistrusted) => {
-                Some("this node is the only voter in its log, and lacks acknowledged entries")
-            }
-            _ => None,
         };
-        if let Some(reason) = reason {
-            logger.warn(format!("{reason}, so no leader is elected. See `quorate recover`"));
-        }
-        let Ok(floor) = floor else { return self.drop_floor(trust) };
+        debug_assert!(second.values().all(|it| it.last <= Some(floor.last)), "a log is beyond the floor");
+
+        // A candidate votes for itself, so its own log must reach the floor too.
         trust.set_floor(Some(floor));
-        let reaches = second[&me].last >= Some(floor.last);
-        self.raft.runtime_config().elect(reaches);
+        let reaches_floor = own.last >= Some(floor.last);
+        self.raft.runtime_config().elect(reaches_floor);
         // openraft's timer fires once for each deadline, and may have done so while elections were disabled.
         let _is_stopping = self.raft.trigger().tick().await;
+
         logger.warn(format!(
             "a majority of the voters may have lost log entries, and all voters have responded: the longest \
              log wins. It is on node {} and ends at entry {} of term {}{}",
@@ -447,6 +510,7 @@ impl Consensus {
         ));
     }
 
+    /// Stops voting and campaigning by a floor.
     fn drop_floor(&self, trust: &LogTrust) {
         if trust.floor().is_some() {
             trust.set_floor(None);
@@ -455,14 +519,17 @@ impl Consensus {
     }
 
     /// Moves to the greatest term in the responses, as if this node had voted for itself in that term.
+    /// Returns whether it has reached that term.
     async fn raise_term(&self, round: &Round) -> bool {
         let term = greatest_term(round);
         let own = &round[&self.identity.node_id()];
         if own.term >= term {
             return true;
         }
+
+        // Raft grants a vote only for a log that is at least as long as its own.
         let vote = Vote::new(term, self.identity.node_id());
-        let vote_request = VoteRequest::new(vote, round.values().filter_map(|s| s.last).max());
+        let vote_request = VoteRequest::new(vote, round.values().filter_map(|status| status.last).max());
         let granted = self.raft.vote(vote_request).await.is_ok_and(|response| response.vote >= vote);
         tracing::warn!(term, granted, "the last vote was lost: this node grants no vote up to this term");
         granted
@@ -480,6 +547,15 @@ impl Consensus {
             );
         }
     }
+}
+
+fn silent_voters_warning(silent: &[NodeId]) -> String {
+    let who = silent.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
+    format!(
+        "there is no leader to catch up with, and not all voters respond (missing: node {who}). If a \
+         majority may have lost log entries, all voters must respond. If one is permanently lost, see \
+         `quorate recover`"
+    )
 }
 
 /// The sentence that tells the operator what may have been lost after a floor.

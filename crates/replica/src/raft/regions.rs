@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::batch::parse_header;
 use quorate_log::{Log, ShardId};
 
@@ -20,6 +20,8 @@ use crate::types::NodeId;
 
 /// The search for an entry with a timestamp gives up after this many entries without one.
 const BLANK_ENTRIES_MAX: u64 = 64;
+/// The end of the lease of a leader that needs none.
+const UNLIMITED: u64 = u64::MAX;
 
 /// Until when the leader may serve, if the cluster has an arbiter (R176).
 #[derive(Clone)]
@@ -27,38 +29,48 @@ pub(crate) struct RegionLease(Arc<AtomicU64>);
 
 impl Default for RegionLease {
     fn default() -> Self {
-        Self(Arc::new(u64::MAX.into()))
+        Self(Arc::new(UNLIMITED.into()))
     }
 }
 
 impl RegionLease {
     pub(super) fn is_valid(&self) -> bool {
+        inject!(RegionLeaseIgnored => return true);
         match self.0.load(Ordering::Relaxed) {
-            u64::MAX => true,
-            until => Instant::now().as_nanos() < until || is_injected(Bug::RegionLeaseIgnored),
+            UNLIMITED => true,
+            until => Instant::now().as_nanos() < until,
         }
     }
 }
 
 /// The terms of a log, each with its last index, oldest first.
 pub(crate) fn terms_of(log: &Log) -> Ancestry {
-    let (state, mut terms) = (log.state(ShardId(0)), Vec::new());
-    let (first, mut last) = (state.purged.map_or(0, |(index, _)| index), state.last);
+    let state = log.state(ShardId(0));
+    let first = state.purged.map_or(0, |(index, _)| index);
+
+    let mut terms = Vec::new();
+    let mut last = state.last;
     while let Some((index, term)) = last {
         terms.push((term, index));
-        let (mut low, mut high) = (first, index);
-        while low < high {
-            let middle = low + (high - low) / 2;
-            (low, high) = if log.term_of(ShardId(0), middle) == Some(term) {
-                (low, middle)
-            } else {
-                (middle + 1, high)
-            };
-        }
-        last = low.checked_sub(1).and_then(|index| Some((index, log.term_of(ShardId(0), index)?)));
+        let before_term = start_of_term(log, term, first, index).checked_sub(1);
+        last = before_term.and_then(|index| Some((index, log.term_of(ShardId(0), index)?)));
     }
+
     terms.reverse();
     terms
+}
+
+/// The first index in `low..=high` at which log 0 has `term`, which is the term at `high`.
+fn start_of_term(log: &Log, term: u64, mut low: u64, mut high: u64) -> u64 {
+    while low < high {
+        let middle = low + (high - low) / 2;
+        if log.term_of(ShardId(0), middle) == Some(term) {
+            high = middle;
+        } else {
+            low = middle + 1;
+        }
+    }
+    low
 }
 
 /// The last index up to which a log with these terms equals the inherited log. Entries of one term come from
@@ -91,7 +103,7 @@ impl Consensus {
 
     /// Lets this node serve as the leader only until the given time. `None` needs no lease.
     pub fn set_region_lease(&self, until: Option<Instant>) {
-        self.leadership.region_lease.0.store(until.map_or(u64::MAX, Instant::as_nanos), Ordering::Relaxed);
+        self.leadership.region_lease.0.store(until.map_or(UNLIMITED, Instant::as_nanos), Ordering::Relaxed);
     }
 
     /// Retains the log after `index` for the standby region, and a snapshot from which a rewind can replay
@@ -112,11 +124,15 @@ impl Consensus {
             }
             let entry =
                 self.log.read(self.shard(), index..index + 1, 1)?.pop().ok_or(io::ErrorKind::NotFound)?;
-            if let (true, Ok(header)) = (entry.kind == EntryKind::Batch as u8, parse_header(&entry.payload)) {
+            if entry.kind == EntryKind::Batch as u8
+                && let Ok(header) = parse_header(&entry.payload)
+            {
                 return Ok(Some(header.time_ms));
             }
         }
-        if from + BLANK_ENTRIES_MAX <= to { Err(io::ErrorKind::NotFound.into()) } else { Ok(None) }
+
+        let has_given_up = from + BLANK_ENTRIES_MAX <= to;
+        if has_given_up { Err(io::ErrorKind::NotFound.into()) } else { Ok(None) }
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::{Op, Queue, Stream};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::ShardId;
 
 use super::consensus::Consensus;
@@ -31,6 +31,9 @@ impl RpcServer {
         caller: &AuthenticatedCaller,
         mut stream: Stream,
     ) -> io::Result<()> {
+        debug_assert_eq!(self.shard, ShardId(0), "only shard 0 finds the servers of all shards");
+
+        // The pin keeps a snapshot file until it is sent.
         let (copy, _pin) = match read_request(caller, &mut stream, &self.identity).await? {
             RepairRequest::Entry { shard, index, term } => {
                 (self.payload_of(ShardId(shard), index, term).await?, None)
@@ -40,27 +43,35 @@ impl RpcServer {
                 None => (None, None),
             },
             RepairRequest::History { shard } => {
-                let report =
-                    self.of_shard(shard).map(|server| match server.is_complete_half(caller.hello.from) {
-                        // Without a leader, its commit index may lag behind that of the caller.
-                        true => server.history.report_whole_log_to(caller.hello.from),
-                        false => server.history.report_to(caller.hello.from),
-                    });
-                (report.map(|report| GoodCopy::Bytes(encode(&report.positions))), None)
+                (self.of_shard(shard).map(|server| server.positions_for(caller.hello.from)), None)
             }
             RepairRequest::LogAfter { shard, index, term } => match self.of_shard(shard) {
                 Some(server) => (server.log_after(index, term).await?, None),
                 None => (None, None),
             },
-            RepairRequest::MayDiscard => {
-                let others = (1..).map_while(|number| self.shards.get(self.log.shard_id(number)));
-                let servers = Vec::from_iter(std::iter::once(self.clone()).chain(others));
-                let each =
-                    join_all(servers.iter().map(|server| server.can_do_without(caller.hello.from))).await;
-                (Some(GoodCopy::Bytes(each.into_iter().map(u8::from).collect())), None)
-            }
+            RepairRequest::MayDiscard => (Some(self.shards_that_do_without(caller.hello.from).await), None),
         };
         respond(&self.proposer.env, &mut stream, copy).await
+    }
+
+    /// The summary with which node `id` compares its log before a repair.
+    fn positions_for(&self, id: NodeId) -> GoodCopy {
+        let report = if self.is_complete_half(id) {
+            // Without a leader, this node's commit index may lag behind that of the caller.
+            self.history.report_whole_log_to(id)
+        } else {
+            self.history.report_to(id)
+        };
+        GoodCopy::Bytes(encode(&report.positions))
+    }
+
+    /// One byte for each shard: 1 if node `id` may discard its entries of that shard. `self` is the server of
+    /// shard 0.
+    async fn shards_that_do_without(self: &Arc<Self>, id: NodeId) -> GoodCopy {
+        let others = (1..).map_while(|number| self.shards.get(self.log.shard_id(number)));
+        let servers = Vec::from_iter(std::iter::once(self.clone()).chain(others));
+        let each = join_all(servers.iter().map(|server| server.can_do_without(id))).await;
+        GoodCopy::Bytes(each.into_iter().map(u8::from).collect())
     }
 
     /// The server of a shard. `self` is that of shard 0.
@@ -81,6 +92,7 @@ impl RpcServer {
         if self.identity.is_witness() || self.host_state.leader_view().is_some() {
             return Ok(None);
         }
+
         let covers = |id: Option<crate::types::LogId>| id.is_some_and(|id| id.index >= index);
         let Some((meta, file)) = self.snapshots.newest()?.filter(|(meta, _)| covers(meta.last_log_id)) else {
             let has_space = self.disk_space.get().is_none_or(|space| !space.is_short);
@@ -89,11 +101,10 @@ impl RpcServer {
             }
             return Ok(None);
         };
+
         let pin = self.snapshots.pin(&file);
-        Ok(Some((
-            if is_for_witness { GoodCopy::Bytes(metadata_only(&meta)) } else { GoodCopy::File(file) },
-            pin,
-        )))
+        let copy = if is_for_witness { GoodCopy::Bytes(metadata_only(&meta)) } else { GoodCopy::File(file) };
+        Ok(Some((copy, pin)))
     }
 
     /// Whether this node has every committed entry of its shard, whatever the log of node `id` contains.
@@ -103,9 +114,11 @@ impl RpcServer {
         if self.identity.is_witness() {
             return false;
         }
-        self.is_complete_half(id)
-            || self.leadership.read_index().await.is_ok()
-            || is_injected(Bug::DiscardWithoutLeader)
+
+        // A leader that a majority confirms has every committed entry.
+        let is_complete = self.is_complete_half(id) || self.leadership.read_index().await.is_ok();
+        inject!(DiscardWithoutLeader => return true);
+        is_complete
     }
 
     /// Whether this node and `id` are the only voters, and this one has lost nothing. Every majority contains
@@ -120,12 +133,20 @@ impl RpcServer {
 impl Consensus {
     /// Updates [`PEERS_FILE`] unless its contents are `written` already. A failure is ignored.
     pub(super) fn record_peers(&self, written: &mut Option<String>) {
-        let (me, members) = (self.identity.node_id(), self.own_view().members);
-        let others = members.iter().filter(|(id, _)| **id != me);
-        let text: String = others.flat_map(|(_, member)| [&member.bus[..], "\n"]).collect();
-        if !members.contains_key(&me) || written.replace(text.clone()).as_ref() == Some(&text) {
+        let me = self.identity.node_id();
+        let members = self.own_view().members;
+        // A log that does not name this node yet must not replace the addresses that a repair needs.
+        if !members.contains_key(&me) {
             return;
         }
+
+        let others = members.iter().filter(|(id, _)| **id != me);
+        let text: String = others.flat_map(|(_, member)| [&member.bus[..], "\n"]).collect();
+        if written.as_ref() == Some(&text) {
+            return;
+        }
+        *written = Some(text.clone());
+
         let path = self.identity.dir().join(PEERS_FILE);
         let new: Arc<Path> = path.with_extension("new").into();
         let ops = vec![

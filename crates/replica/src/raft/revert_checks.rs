@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use super::rpc_server::{RpcServer, holds};
 use super::timelines::skip_to_term;
@@ -44,18 +44,21 @@ impl OwnLog {
     /// Keeps a heartbeat of another history from changing the log.
     fn screen_heartbeat(&self, request: &mut AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         let matches = request.prev_log_id.and_then(|previous| self.matches(previous));
-        let replaces_committed = |previous: LogId| matches == Some(false) && previous.index <= self.committed;
-        // Raft rejects a deposed leader by itself, and the response makes it step down.
-        let is_deposed = self.vote_term > request.vote.leader_id.term;
-        if request.prev_log_id.is_some_and(replaces_committed)
-            && !is_deposed
-            && !is_injected(Bug::HeartbeatTruncatesCommitted)
-        {
+        if matches == Some(false) && self.would_lose_committed_entry(request) {
             return Err(io::Error::other("this node has committed another entry at that index"));
         }
 
         limit_commit(request, matches == Some(true));
         Ok(())
+    }
+
+    /// Whether Raft would truncate a committed entry for a heartbeat that does not match this log.
+    fn would_lose_committed_entry(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        inject!(HeartbeatTruncatesCommitted => return false);
+
+        // Raft rejects a deposed leader by itself, and the response makes it step down.
+        let is_deposed = self.vote_term > request.vote.leader_id.term;
+        !is_deposed && request.prev_log_id.is_some_and(|previous| previous.index <= self.committed)
     }
 }
 
@@ -67,9 +70,9 @@ impl OwnLog {
 fn limit_commit(request: &mut AppendEntriesRequest<TypeConfig>, matches: bool) -> Option<LogId> {
     let end = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
     let shared = end.filter(|_| matches);
-    if !is_injected(Bug::UnmatchedCommitIsKept) {
-        request.leader_commit = request.leader_commit.min(shared);
-    }
+    inject!(UnmatchedCommitIsKept => return shared);
+
+    request.leader_commit = request.leader_commit.min(shared);
     shared
 }
 
@@ -81,11 +84,14 @@ fn replaces_own_entries(
     last: LogId,
     term_at: impl Fn(u64) -> Option<u64>,
 ) -> bool {
+    inject!(SecondLeaderIsFollowed => return false);
+    if term_of(&last) != request.vote.leader_id.term {
+        return false;
+    }
+
     let named = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
     let conflicts = |id: &LogId| term_at(id.index).is_some_and(|term| term != term_of(id));
-    term_of(&last) == request.vote.leader_id.term
-        && named.take_while(|id| id.index <= last.index).any(conflicts)
-        && !is_injected(Bug::SecondLeaderIsFollowed)
+    named.take_while(|id| id.index <= last.index).any(conflicts)
 }
 
 /// Anonymizes a vote in a response that is for this node in a term after that of `own`, its vote. A reverted
@@ -94,9 +100,10 @@ fn replaces_own_entries(
 /// openraft would take the vote for its own. It would lead the later term without an election, or go on with
 /// the campaign of the earlier one.
 pub(super) fn disown_forgotten_vote(vote: &mut Vote, own: Vote) {
-    let is_forgotten =
-        vote.leader_id.voted_for == own.leader_id.voted_for && vote.leader_id.term > own.leader_id.term;
-    if is_forgotten && !is_injected(Bug::ForgottenTermIsResumed) {
+    inject!(ForgottenTermIsResumed => return);
+
+    let is_for_this_node = vote.leader_id.voted_for == own.leader_id.voted_for;
+    if is_for_this_node && vote.leader_id.term > own.leader_id.term {
         *vote = Vote::new(vote.leader_id.term, 0);
     }
 }
@@ -108,13 +115,16 @@ impl RpcServer {
     /// If the sender is the second leader of its term, or if Raft would truncate a committed entry. The
     /// connection for entries then compares the histories.
     pub(super) fn check_heartbeat(&self, request: &mut AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
-        let (previous, reached) = (request.prev_log_id, commit_index(request));
+        // Read before the limit below lowers it.
+        let reached = commit_index(request);
+        let previous = request.prev_log_id;
         let own = OwnLog {
             term_at_previous: previous.and_then(|previous| self.log.term_of(self.shard, previous.index)),
             purged: self.log.state(self.shard).purged.map(|(index, term)| log_id(term, index)),
             committed: self.history.committed(),
             vote_term: self.history.vote().map_or(0, |vote| vote.leader_id.term),
         };
+
         own.screen_heartbeat(request)?;
         self.check_truncation(request)?;
         self.check_sender(request.vote, reached)
@@ -130,8 +140,8 @@ impl RpcServer {
         Ok(())
     }
 
-    /// The same on the connection for entries. This node can follow such a leader only in a later term, and
-    /// so causes an election.
+    /// Fails if a request on the connection for entries would replace entries of its sender's current term.
+    /// This node can follow such a leader only in a later term, and so causes an election.
     pub(super) async fn check_streamed_truncation(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -157,16 +167,22 @@ impl RpcServer {
     /// Checks a leader that has committed the entries up to the index `reached`. Fails if this node has known
     /// another leader in that term.
     fn check_sender(&self, sender: Vote, reached: u64) -> io::Result<()> {
-        let is_rival = |known: Vote| {
-            known.committed
-                && known.leader_id.term == sender.leader_id.term
-                && known.leader_id != sender.leader_id
-        };
-        if self.history.vote().is_some_and(is_rival) && !is_injected(Bug::SecondLeaderIsFollowed) {
+        if self.knows_rival_of(sender) {
             return Err(io::Error::other("this term has had another leader"));
         }
         self.check_progress(sender, reached);
         Ok(())
+    }
+
+    /// Whether this node has followed another leader in the term of `sender`.
+    fn knows_rival_of(&self, sender: Vote) -> bool {
+        inject!(SecondLeaderIsFollowed => return false);
+
+        self.history.vote().is_some_and(|known| {
+            known.committed
+                && known.leader_id.term == sender.leader_id.term
+                && known.leader_id != sender.leader_id
+        })
     }
 
     /// Checks the sender of entries or of a snapshot, whose history agrees with that of this node. If it is
@@ -190,30 +206,36 @@ impl RpcServer {
         count: usize,
         report: Option<&HistoryReport>,
     ) {
+        debug_assert!(count <= request.entries.len(), "more entries are missing than were sent");
+
         let committed = commit_index(request).max(committed_by_report(report));
         self.check_progress(request.vote, committed);
 
         // An older release sends no report. Its entries of earlier terms are probably committed.
         let is_old = |entry: &&Entry| {
-            entry.log_id.index <= committed
-                || report.is_none() && term_of(&entry.log_id) < request.vote.leader_id.term
+            let is_of_earlier_term = term_of(&entry.log_id) < request.vote.leader_id.term;
+            entry.log_id.index <= committed || (report.is_none() && is_of_earlier_term)
         };
-        for entry in request.entries[request.entries.len() - count..].iter().filter(is_old) {
+        let missing = &request.entries[request.entries.len() - count..];
+        for entry in missing.iter().filter(is_old) {
             if let EntryPayload::Membership(membership) = &entry.payload {
                 self.check_missing_membership(membership, term_of(&entry.log_id));
             }
         }
     }
 
-    /// No other node can commit an entry beyond the log of the only voter, or lead in a later term. A new
-    /// leader may know no commit index.
+    /// Distrusts this node if it is the only voter, and a leader has got further than its log: it has
+    /// committed the index `reached`, or leads a later term. Neither is possible without the only voter. The
+    /// term counts too, because a new leader may know no commit index.
     fn check_progress(&self, sender: Vote, reached: u64) {
-        if !self.is_only_voter.load(Ordering::Relaxed) || is_injected(Bug::OnlyVoterIgnoresLaterLeader) {
+        inject!(OnlyVoterIgnoresLaterLeader => return);
+        if !self.is_only_voter.load(Ordering::Relaxed) {
             return;
         }
-        // A takeover can. The former voter then waits for the new membership in any case.
+
         let (last_index, last_term) = self.log.state(self.shard).last.unwrap_or_default();
         let is_ahead = last_index < reached || last_term < sender.leader_id.term;
+        // A takeover does get further. The former voter then waits for the new membership in any case.
         if is_ahead && self.identity.may_lead_after(last_term) {
             self.distrust_as_only_voter();
         }
@@ -230,15 +252,17 @@ impl RpcServer {
 
     /// Checks an old membership that this log lacks. If this node is its only voter, the node has lost it.
     fn check_missing_membership(&self, membership: &Membership, term: u64) {
+        inject!(OldMembershipElectsAlone => return);
+
+        let is_only_voter = membership.voter_ids().eq([self.identity.node_id()]);
         // No node campaigns under a membership from before a takeover.
-        if membership.voter_ids().eq([self.identity.node_id()])
-            && self.identity.may_lead_after(term)
-            && !is_injected(Bug::OldMembershipElectsAlone)
-        {
+        if is_only_voter && self.identity.may_lead_after(term) {
             self.distrust_as_only_voter();
         }
     }
 
+    /// Makes this node a recovering voter. It disables elections at once, because its own vote would elect it
+    /// before `control_elections` reacts.
     fn distrust_as_only_voter(&self) {
         self.trust.distrust();
         self.raft.runtime_config().elect(false);

@@ -36,6 +36,7 @@ impl<Q, A> Inbox<Q, A> {
     async fn respond(&self, request: Q, unserved: A, wrap: fn(A) -> Response) -> Response {
         let Some(calls) = self.0.get() else { return wrap(unserved) };
         let (sender, response) = oneshot::channel();
+        // A full queue drops the sender, which ends the wait below.
         drop(calls.try_send((request, sender)));
         response.await.map_or_else(|_| Response::Failed("the node is busy".to_owned()), wrap)
     }
@@ -66,13 +67,13 @@ impl SearchInbox {
 }
 
 impl Consensus {
-    /// The requests of other nodes. Only the first caller receives any.
+    /// The cursor requests of other nodes. Only the first caller receives any.
     #[must_use]
     pub fn cursor_calls(&self) -> mpsc::Receiver<Call<CursorRequest, CursorResponse>> {
         self.search_inbox.cursors.calls()
     }
 
-    /// The same for searches.
+    /// The searches of other nodes. Only the first caller receives any.
     #[must_use]
     pub fn search_calls(&self) -> mpsc::Receiver<Call<SearchRequest, SearchResponse>> {
         self.search_inbox.searches.calls()

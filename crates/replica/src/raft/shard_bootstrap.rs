@@ -10,7 +10,7 @@ use std::io;
 use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::{Instant, clock};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::{Log, ShardId};
 
 use super::consensus::Consensus;
@@ -31,8 +31,9 @@ pub fn preferred_leader(shard: ShardId, voters: &[NodeId], first: Option<NodeId>
     let mut voters = voters.to_vec();
     voters.sort_unstable();
     let number = shard.number() as usize;
-    let is_given = first.is_some() && voters.get(number).copied() == first;
-    voters.get(if is_given { 0 } else { number.checked_rem(voters.len())? }).copied()
+    let is_swapped = first.is_some() && voters.get(number).copied() == first;
+    let position = if is_swapped { 0 } else { number.checked_rem(voters.len())? };
+    voters.get(position).copied()
 }
 
 /// Decodes a shard's founders. Returns `None` if they belong to the cluster that this one was restored or
@@ -53,11 +54,10 @@ pub(crate) async fn init_log(log: &Log, shard: ShardId, membership: Membership) 
     if state.last.or(state.purged).is_some() {
         return Ok(false);
     }
+
     let entry = Entry { log_id: log_id(0, 0), payload: EntryPayload::Membership(membership) };
-    durable(|done| {
-        LogStorage::new(log.clone(), shard).append_synced(vec![(encode_entry(&entry), None)], done)
-    })
-    .await?;
+    let storage = LogStorage::new(log.clone(), shard);
+    durable(|done| storage.append_synced(vec![(encode_entry(&entry), None)], done)).await?;
     Ok(true)
 }
 
@@ -80,6 +80,7 @@ impl Consensus {
                 format!("the initial membership of shard {} cannot be decoded: {error}", shard.number()),
             )
         })?;
+
         // A shard that the former cluster had only planned is created by the restored node. It is the only
         // voter until all shards exist.
         let is_restored_node = |own: &Membership| own.voter_ids().eq([self.identity.node_id()]);
@@ -92,18 +93,23 @@ impl Consensus {
     /// Whether this node is the single founder of a shard, and has neither campaigned there nor received an
     /// entry.
     pub(crate) fn is_founder_before_election(&self, shard: ShardId, founders: &[u8]) -> bool {
+        inject!(RestartedFounderElectsAlone => return false);
+
         let me = self.identity.node_id();
         let named = membership_in(founders, self.identity.cluster()).ok().flatten();
         let vote = self.log.vote(shard).and_then(|bytes| decode_vote(&bytes).ok());
-        named.is_some_and(|membership| membership.voter_ids().eq([me]))
-            && self.log.state(shard).last == Some((0, 0))
-            && vote.is_none_or(|vote| vote.leader_id.voted_for != me)
-            && !is_injected(Bug::RestartedFounderElectsAlone)
+
+        let is_single_founder = named.is_some_and(|membership| membership.voter_ids().eq([me]));
+        let has_campaigned = vote.is_some_and(|vote| vote.leader_id.voted_for == me);
+        is_single_founder && self.log.state(shard).last == Some((0, 0)) && !has_campaigned
     }
 
     /// Gives the preferred leader of a new shard a head start. It uses a pre-vote, because the shard may be
     /// new only to this node.
     pub(crate) async fn favor_preferred_leader(&self, first: &Self) {
+        debug_assert!(first.identity.is_shard_zero(), "the preference follows from the leader of shard 0");
+        let (election_min, election_max) = self.timing.election;
+
         let mut reported = None;
         while let Some(node) = self.unconfirmed_voter(first).await {
             if reported.replace(node) != Some(node) {
@@ -112,25 +118,29 @@ impl Consensus {
                      yet"
                 );
             }
-            clock::sleep(self.timing.election.0).await;
+            clock::sleep(election_min).await;
         }
 
-        let end = Instant::now() + self.timing.election.1 * HEAD_START;
+        let me = self.identity.node_id();
+        let end = Instant::now() + election_max * HEAD_START;
         while Instant::now() < end {
             let view = self.view();
-            // A triggered election ignores that elections are disabled.
-            let is_trusted = self.trust.is_trusted() && !self.identity.is_distrusted()
-                || is_injected(Bug::DistrustedFounderCampaigns);
-            if view.term > 0 || !view.voters.contains(&self.identity.node_id()) || !is_trusted {
+            let has_started = view.term > 0;
+            if has_started || !view.voters.contains(&me) || !self.may_trigger_election() {
                 return;
             }
-            if preferred_leader(self.shard(), &view.voters, first.view().leader)
-                == Some(self.identity.node_id())
-            {
+
+            if preferred_leader(self.shard(), &view.voters, first.view().leader) == Some(me) {
                 let _ = self.raft.trigger().elect(true).await;
             }
             clock::sleep(self.timing.heartbeat).await;
         }
+    }
+
+    /// Whether this node's log is trusted. A triggered election ignores that elections are disabled.
+    fn may_trigger_election(&self) -> bool {
+        inject!(DistrustedFounderCampaigns => return true);
+        self.trust.is_trusted() && !self.identity.is_distrusted()
     }
 
     /// A voter of shard 0 that may know this shard to be running without this node.
@@ -142,6 +152,7 @@ impl Consensus {
         if self.view().voters != [me] {
             return None;
         }
+
         for id in first.view().voters.into_iter().filter(|id| *id != me) {
             let answer = self.call(id, Request::LogStatus, self.timing.write_timeout).await;
             if !matches!(answer, Ok(Response::LogStatus(status)) if status.term == 0) {

@@ -74,6 +74,7 @@ impl Consensus {
     pub async fn is_current(&self) -> bool {
         let Some(leader) = self.view().leader else { return false };
         let Some(read) = self.read_index(Some(leader)).await else { return false };
+
         let arrived = async {
             while self.view().committed < read.index {
                 self.pause(POLL_INTERVAL).await;
@@ -86,10 +87,11 @@ impl Consensus {
     pub async fn fitness_of(&self, id: NodeId) -> Option<LeaderFitness> {
         let answer = self.call(id, Request::WouldLead, self.request_timeout(id, REQUEST_TIMEOUT)).await;
         let Ok(Response::WouldLead(round_trip_ms)) = answer else { return None };
+
         let own = self.leadership.round_trip().unwrap_or_default();
         Some(match round_trip_ms.map(Duration::from_millis) {
             None => LeaderFitness::Unwilling,
-            Some(its) if its > own * 2 + FAR_MARGIN => LeaderFitness::Far,
+            Some(theirs) if theirs > own * 2 + FAR_MARGIN => LeaderFitness::Far,
             Some(_) => LeaderFitness::Fit,
         })
     }

@@ -21,7 +21,7 @@ use super::network::{SnapshotContents, send_snapshot};
 use crate::durable::durable;
 use crate::transport::messages::{CopyStatus, Request, Response};
 use crate::transport::{Class, Pipe};
-use crate::types::{NodeId, SnapshotMeta};
+use crate::types::{LogId, NodeId, SnapshotMeta, Vote};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a non-hosting node waits for a node to confirm that it is the leader.
@@ -51,10 +51,11 @@ impl HostState {
     }
 
     pub(crate) fn status(&self, raft: &Raft) -> CopyStatus {
-        let (status, metrics) = (self.lock().status, raft.metrics());
+        let status = self.lock().status;
+        let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        let [snapshot, committed] =
-            [metrics.snapshot, metrics.local_committed].map(|id| id.map_or(0, |id| id.index));
+        let snapshot = metrics.snapshot.map_or(0, |id| id.index);
+        let committed = metrics.local_committed.map_or(0, |id| id.index);
         CopyStatus { is_loading: snapshot > status.applied, committed: committed.max(snapshot), ..status }
     }
 
@@ -63,7 +64,9 @@ impl HostState {
     }
 
     pub(crate) fn set_commit_index(&self, index: u64) {
-        self.lock().leader_view.iter_mut().for_each(|view| view.committed = index);
+        if let Some(view) = &mut self.lock().leader_view {
+            view.committed = index;
+        }
     }
 
     pub(crate) fn leader_view(&self) -> Option<RaftView> {
@@ -105,48 +108,54 @@ impl Consensus {
     /// Sends a copy of the shard to a non-member that has none, or makes it drop the copy that it has.
     /// Returns false if the node has voted in a later term.
     pub async fn change_copy(&self, id: NodeId, has: CopyStatus) -> io::Result<bool> {
-        let (vote, mut meta) = loop {
+        let (vote, committed) = self.until_ahead_of(id, &has).await?;
+
+        let (meta, contents, _pin) = if has.is_metadata_only {
+            let (meta, file) = self.snapshots.newest()?.ok_or(io::ErrorKind::NotFound)?;
+            let pin = self.snapshots.pin(&file);
+            (meta, SnapshotContents::File(file), Some(pin))
+        } else {
+            // A snapshot must not cover an entry that a power failure could lose.
+            durable(|done| self.log.sync(done)).await?;
+            (committed, SnapshotContents::MetadataOnly, None)
+        };
+
+        let their_vote =
+            send_snapshot(&self.peers, &self.history, &self.snapshots, id, vote, meta, contents).await?;
+        Ok(their_vote == vote)
+    }
+
+    /// Waits until this leader can send a snapshot beyond the commit index of the non-member `id`, which
+    /// would ignore any other. Returns the leader's vote, and the metadata of a snapshot at its commit index.
+    async fn until_ahead_of(&self, id: NodeId, has: &CopyStatus) -> io::Result<(Vote, SnapshotMeta)> {
+        loop {
             let now = self.raft.metrics().borrow_watched().clone();
-            let members = [&now.membership_config, &now.committed_membership_config];
+            let committed_membership = &now.committed_membership_config;
+            let is_member = now.membership_config.membership().member(id).is_some()
+                || committed_membership.membership().member(id).is_some();
             // A leader that is losing its vote could not append the entry that this loop may wait for.
-            if now.state != ServerState::Leader
-                || self.is_demoted()
-                || members.iter().any(|stored| stored.membership().member(id).is_some())
-            {
+            if now.state != ServerState::Leader || self.is_demoted() || is_member {
                 return Err(io::Error::other(NOT_LEADING));
             }
+
             // Right after a restart, the commit index may be behind the membership that the snapshot would
             // name.
-            let is_behind = now.local_committed < *members[1].log_id();
-            if is_behind || now.local_committed.is_none_or(|last| last.index <= has.committed) {
+            let is_behind = now.local_committed < *committed_membership.log_id();
+            let is_ahead = |last: Option<LogId>| last.is_some_and(|last| last.index > has.committed);
+            if is_behind || !is_ahead(now.local_committed) {
+                // An entry with the current cluster version changes nothing but the commit index.
                 self.raise_level(self.level()).await;
-            } else if has.is_metadata_only && now.snapshot.is_none_or(|last| last.index <= has.committed) {
+            } else if has.is_metadata_only && !is_ahead(now.snapshot) {
                 if self.disk_space().is_some_and(|room| room.is_short) {
                     return Err(io::Error::other("the leader has no room for a snapshot"));
                 }
                 self.trigger_snapshot();
             } else {
-                break (
-                    now.vote,
-                    SnapshotMeta {
-                        last_log_id: now.local_committed,
-                        last_membership: (**members[1]).clone(),
-                    },
-                );
+                let last_membership = (**committed_membership).clone();
+                return Ok((now.vote, SnapshotMeta { last_log_id: now.local_committed, last_membership }));
             }
             clock::sleep(POLL_INTERVAL).await;
-        };
-        let (contents, _pin) = if has.is_metadata_only {
-            let file;
-            (meta, file) = self.snapshots.newest()?.ok_or(io::ErrorKind::NotFound)?;
-            (SnapshotContents::File(file.clone()), Some(self.snapshots.pin(&file)))
-        } else {
-            // A snapshot must not cover an entry that a power failure could lose.
-            durable(|done| self.log.sync(done)).await?;
-            (SnapshotContents::MetadataOnly, None)
-        };
-        Ok(send_snapshot(&self.peers, &self.history, &self.snapshots, id, vote, meta, contents).await?
-            == vote)
+        }
     }
 
     /// Finds the leader by asking all nodes.
@@ -164,7 +173,8 @@ impl Consensus {
 
     /// Opens a non-hosting node's connection to the leader.
     pub(crate) fn connect_as_non_hosting(&self, leader: NodeId) -> Pipe {
-        let ((ours, driven), peers) = (Pipe::pair(), self.peers.clone());
+        let (ours, driven) = Pipe::pair();
+        let peers = self.peers.clone();
         self.runtime.spawn(async move {
             let connection = peers.dial(leader, Class::NonHosting).await?;
             driven.drive(connection.reader, connection.writer).await

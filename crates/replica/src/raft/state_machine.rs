@@ -88,14 +88,16 @@ impl EventSender {
         (Self { tx, capacity: Arc::new(Semaphore::new(APPLY_BYTES_MAX)), memory }, rx)
     }
 
+    /// Queues entries of `bytes` bytes, once the queue has room for them.
     async fn apply(&self, entries: Vec<CommittedEntry>, bytes: usize) -> io::Result<()> {
+        // An entry that is larger than the queue takes all of it. Otherwise it would wait for ever.
         let permits = bytes.min(APPLY_BYTES_MAX) as u32;
         let permit = self.capacity.clone().acquire_many_owned(permits).await.expect("never closed");
         let mut charge = self.memory.charge(MemoryUse::Apply);
         charge.set(bytes);
-        self.tx
-            .send(Event::Apply(entries, ApplyPermit { _permit: permit, _charge: charge }))
-            .map_err(|_| stopped())
+
+        let permit = ApplyPermit { _permit: permit, _charge: charge };
+        self.tx.send(Event::Apply(entries, permit)).map_err(|_| stopped())
     }
 
     /// Waits for capacity in the apply queue. Called before reading the next chunk, which may be large.
@@ -131,7 +133,7 @@ impl StateMachine {
         start: Option<SnapshotMeta>,
     ) -> Self {
         let (applied, membership) =
-            start.map_or_else(Default::default, |m| (m.last_log_id, m.last_membership));
+            start.map_or_else(Default::default, |meta| (meta.last_log_id, meta.last_membership));
         history.identity.note_applied_members(membership.membership().nodes().map(|(id, _)| *id));
         Self { storage, events, snapshots, history, applied, membership: Arc::new(Mutex::new(membership)) }
     }
@@ -140,6 +142,7 @@ impl StateMachine {
     async fn hand_over(&mut self, last: u64) -> io::Result<()> {
         let mut next = self.applied.map_or(0, |id| id.index + 1);
         debug_assert!(next <= last, "entry {last} is applied twice");
+
         while next <= last {
             self.events.capacity().await;
             let records = self.storage.read_for_apply(next..last + 1).await?;
@@ -165,9 +168,9 @@ impl StateMachine {
         let payload = match entry.payload {
             EntryPayload::Blank => CommittedPayload::Blank,
             EntryPayload::Normal(batch) => CommittedPayload::Batch(batch.bytes),
-            EntryPayload::Membership(m) => {
-                self.history.identity.note_applied_members(m.nodes().map(|(id, _)| *id));
-                let membership = StoredMembership::new(Some(id), m);
+            EntryPayload::Membership(membership) => {
+                self.history.identity.note_applied_members(membership.nodes().map(|(id, _)| *id));
+                let membership = StoredMembership::new(Some(id), membership);
                 *self.membership.lock().expect("not poisoned") = membership.clone();
                 CommittedPayload::Membership(membership)
             }
@@ -201,7 +204,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
         self.hand_over(last.index).await?;
         debug_assert_eq!(self.applied, Some(last), "the log has changed below its commit index");
-        responders.into_iter().for_each(|responder| responder.send(()));
+
+        for responder in responders {
+            responder.send(());
+        }
         Ok(())
     }
 
@@ -214,11 +220,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<()> {
         let file = self.snapshots.publish(meta, file).await?;
         self.events.tx.send(Event::InstallSnapshot(meta.clone(), file)).map_err(|_| stopped())?;
+
         self.applied = meta.last_log_id;
-        self.history
-            .identity
-            .note_applied_members(meta.last_membership.membership().nodes().map(|(id, _)| *id));
+        let members = meta.last_membership.membership().nodes().map(|(id, _)| *id);
+        self.history.identity.note_applied_members(members);
         *self.membership.lock().expect("not poisoned") = meta.last_membership.clone();
+
         self.snapshots.remove_old();
         Ok(())
     }

@@ -25,6 +25,7 @@ pub(super) fn renew(env: &Env, dir: &Path, timing: &Timing) -> io::Result<Instan
     let earlier_end = Instant::now() + Duration::from_millis(earlier_ms);
 
     if own_ms > earlier_ms {
+        // The longer promise must be durable before this node makes it.
         replace_file(env, &path, encode(own_ms).into())?;
     } else if own_ms < earlier_ms {
         tracing::info!(

@@ -38,16 +38,24 @@ const LEVEL_BYTES_MAX: usize = 4 << 20;
 pub(crate) fn logged_level(log: &Log, shard: ShardId) -> u16 {
     let last = log.state(shard).last.map_or(0, |(index, _)| index);
     let read = |index: u64| log.read(shard, index..index + 1, 1).ok()?.pop();
-    highest_level((1..=last).rev().take(LEVEL_ENTRIES_MAX).filter_map(read).map(|entry| {
-        let header = parse_header(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Batch as u8);
-        (header.map(|header| header.semantics).filter(|level| level::is_known(*level)), entry.payload.len())
-    }))
+    let newest_first = (1..=last).rev().take(LEVEL_ENTRIES_MAX).filter_map(read);
+    highest_level(newest_first.map(|entry| (level_of(&entry), entry.payload.len())))
+}
+
+/// The cluster version of an entry, if it is a batch of a version that this binary knows.
+fn level_of(entry: &quorate_log::Entry) -> Option<u16> {
+    if entry.kind != EntryKind::Batch as u8 {
+        return None;
+    }
+    let header = parse_header(&entry.payload).ok()?;
+    level::is_known(header.semantics).then_some(header.semantics)
 }
 
 /// The highest cluster version of these entries, which come with their sizes. It reads no more of them than
 /// it needs or can afford.
 fn highest_level(entries: impl Iterator<Item = (Option<u16>, usize)>) -> u16 {
-    let (mut highest, mut bytes_read) = (level::OLDEST, 0);
+    let mut highest = level::OLDEST;
+    let mut bytes_read = 0;
     for (found, bytes) in entries {
         highest = highest.max(found.unwrap_or(level::OLDEST));
         bytes_read += bytes;
@@ -58,7 +66,7 @@ fn highest_level(entries: impl Iterator<Item = (Option<u16>, usize)>) -> u16 {
     highest
 }
 
-/// See [`Consensus::skip_to_term`].
+/// Moves Raft to `term` by the heartbeat of a leader that does not exist. The next election has a later term.
 pub(super) async fn skip_to_term(raft: &Raft, term: u64) {
     let vote = Vote::new_committed(term, 0);
     let heartbeat =
@@ -92,13 +100,16 @@ impl TimelineClient {
     /// Announces the timeline of this node, which listens at `own`, to the node at `bus`. Returns that node's
     /// report.
     pub async fn announce(&self, own: &str, bus: &str, limit: Duration) -> io::Result<NodeReport> {
-        let (cluster, request) = (self.0.identity.cluster(), self.announcement(own));
+        let cluster = self.0.identity.cluster();
+        let request = self.announcement(own);
+
         // The handshake shows which request the node understands.
         let request_for = |newest: u16| {
             let is_known = level::behaviour(newest.clamp(level::OLDEST, level::NEWEST)).forks_by_timeline;
             if is_known { request } else { RegionRequest::Status }
         };
         let response = self.call_with(bus, request_for, limit).await?;
+
         let mut report = match response {
             RegionResponse::Node(report) => *report,
             RegionResponse::Status(status) => {
@@ -112,7 +123,8 @@ impl TimelineClient {
         Ok(report)
     }
 
-    /// Like [`Self::announce`], to a former member that may have missed a rotation of the cluster secret.
+    /// Announces the timeline of this node to a former member that may have missed a rotation of the cluster
+    /// secret.
     pub async fn announce_with_retired_secret(
         &self,
         own: &str,
@@ -126,7 +138,8 @@ impl TimelineClient {
     }
 
     fn announcement(&self, own: &str) -> RegionRequest {
-        let (cluster, timeline) = (self.0.identity.cluster(), self.0.identity.timeline());
+        let cluster = self.0.identity.cluster();
+        let timeline = self.0.identity.timeline();
         let timeline = if timeline.is_provisional { Timeline::default() } else { timeline };
         RegionRequest::Announce(Box::new(Announcement { cluster, bus: own.to_owned(), timeline }))
     }
@@ -181,7 +194,8 @@ impl Consensus {
     /// This node's report on log 0.
     pub async fn node_report(&self) -> NodeReport {
         let last = self.last_entry().await;
-        let (view, timeline) = (self.own_view(), self.identity.timeline());
+        let view = self.own_view();
+        let timeline = self.identity.timeline();
         NodeReport {
             last,
             incarnation: self.identity.incarnation(),
@@ -222,18 +236,23 @@ impl Consensus {
         voters: BTreeMap<NodeId, Member>,
         is_automatic: bool,
     ) -> Result<(), String> {
-        let after = self.last_entry().await;
-        let (terms, old) = (terms_of(&self.log), self.identity.timeline());
-        if old.promised != term || old.is_fenced || terms.last() != Some(&after) {
+        let after @ (_, last_index) = self.last_entry().await;
+        let terms = terms_of(&self.log);
+        let old = self.identity.timeline();
+        let holds_promise = old.promised == term && !old.is_fenced;
+        if !holds_promise || terms.last() != Some(&after) {
             return Err("another takeover has started, or the log has changed meanwhile".to_owned());
         }
+
         let mut new = old.fork(term, old.ancestry_with(terms), &self.own_view().members, &[]);
         if is_automatic {
             new.lineage.ordered = old.lineage.ordered;
         }
+        // The timeline is stored first, so that no node of the old one can receive the entry of the takeover.
         self.identity.update_timeline(|own| own.follow(&new)).map_err(|error| error.to_string())?;
-        force(&self.raft, &self.trust, ForcedVoters { after, term, seen: after.1, voters, lost: Vec::new() })
-            .await
+
+        let forced = ForcedVoters { after, term, seen: last_index, voters, lost: Vec::new() };
+        force(&self.raft, &self.trust, forced).await
     }
 
     /// Moves this running node to a later timeline. Returns false if it is fenced instead, and must restart
@@ -242,13 +261,19 @@ impl Consensus {
         // No entry of the old timeline may arrive after the comparison.
         self.identity.update_timeline(|own| own.promised = own.promised.max(later.term))?;
         let promised = self.identity.timeline().promised;
-        let (last, terms) = (self.last_entry().await, terms_of(&self.log));
-        let is_prefix = terms.is_empty() || common_index(&terms, &later.ancestry) == Some(last.1);
+
+        let (_, last_index) = self.last_entry().await;
+        let terms = terms_of(&self.log);
+        let is_prefix = terms.is_empty() || common_index(&terms, &later.ancestry) == Some(last_index);
         let can_follow = is_prefix && !self.view().voters.contains(&self.identity.node_id());
+
+        // Another takeover may have got this node's promise during the wait for the last entry.
         let has_new_promise = self.identity.timeline().promised != promised;
         if has_new_promise || !can_follow {
-            return self.identity.update_timeline(|own| own.is_fenced = !has_new_promise).map(|()| false);
+            self.identity.update_timeline(|own| own.is_fenced = !has_new_promise)?;
+            return Ok(false);
         }
+
         self.identity.update_timeline(|own| own.follow(later))?;
         // It has acknowledged nothing on this timeline.
         self.trust.mark_trusted();

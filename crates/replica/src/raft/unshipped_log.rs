@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_env::Instant;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::{Log, ShardId};
 
 use super::consensus::Consensus;
@@ -76,9 +76,12 @@ impl Consensus {
 
     /// Tells all other members the last shipped entry of each shard, without waiting. `self` is shard 0.
     pub fn announce_shipped(&self, shipped: &[Option<u64>]) {
-        debug_assert!(self.identity.is_shard_zero() && self.shares_unshipped_log());
+        debug_assert!(self.identity.is_shard_zero(), "only shard 0 passes the positions on to the others");
+        debug_assert!(self.shares_unshipped_log(), "an older member would close the connection");
+
         for id in self.other_members() {
-            let (this, request) = (self.clone(), Request::Shipped(shipped.to_vec()));
+            let this = self.clone();
+            let request = Request::Shipped(shipped.to_vec());
             self.runtime.spawn(async move { drop(this.call(id, request, REQUEST_TIMEOUT).await) });
         }
     }
@@ -123,12 +126,10 @@ impl Consensus {
     /// Committed entries after the one with this index and term, in the format of the log archive. `None` if
     /// no other member has them.
     pub(crate) async fn log_from_other_member(&self, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
-        if is_injected(Bug::BackupReadsOneReplica) {
-            return Ok(None);
-        }
+        inject!(BackupReadsOneReplica => return Ok(None));
 
-        let (mut reports, mut outcome) =
-            (self.ask_about(index, self.other_members(), SEARCH_TIMEOUT), Ok(None));
+        let mut reports = self.ask_about(index, self.other_members(), SEARCH_TIMEOUT);
+        let mut outcome = Ok(None);
         while let Some(report) = reports.next().await {
             let Some((id, _)) = report.filter(|(_, report)| report.continues) else { continue };
             match self.download_log(id, index, term).await {
@@ -153,15 +154,13 @@ impl Consensus {
         download.await.map_err(io::Error::other)?
     }
 
-    /// Like [`Self::shipped`]. A node that has just joined or restarted has heard no announcement yet, and
-    /// asks the voters.
+    /// The last entry that is in the backup location. A node that has just joined or restarted has heard no
+    /// announcement yet, and asks the voters.
     async fn shipped_as_voters_know(&self) -> Option<u64> {
         if let Some(shipped) = self.shipped() {
             return Some(shipped);
         }
-        if is_injected(Bug::NewLeaderIgnoresBackups) {
-            return None;
-        }
+        inject!(NewLeaderIgnoresBackups => return None);
 
         let reports: Vec<_> = self.ask_about(0, self.view().voters, REQUEST_TIMEOUT).collect().await;
         reports.into_iter().flatten().filter_map(|(_, report)| report.shipped).max()
@@ -170,22 +169,29 @@ impl Consensus {
     /// Whether the leader should wait before it changes the voters to these, because only a voter that would
     /// leave has the unshipped log.
     pub async fn move_waits_for_backups(&self, voters: &[NodeId]) -> bool {
-        if is_injected(Bug::MoveDropsUnshippedLog) {
-            return false;
-        }
+        inject!(MoveDropsUnshippedLog => return false);
+
         let Some(shipped) = self.shipped_as_voters_know().await else { return false };
         let has_log = async |members: Vec<NodeId>| {
             let reports = self.ask_about(shipped, members, REQUEST_TIMEOUT);
             reports.any(|report| async move { report.is_some_and(|(_, report)| report.continues) }).await
         };
+
         let leaving = Vec::from_iter(self.view().voters.into_iter().filter(|id| !voters.contains(id)));
         if leaving.is_empty() || has_log(voters.to_vec()).await || !has_log(leaving).await {
             return false;
         }
 
+        self.delay_move(shipped)
+    }
+
+    /// Whether the change of the current membership has waited less than [`MOVE_DELAY_MAX`]. The first call
+    /// for a membership starts that time.
+    fn delay_move(&self, shipped: u64) -> bool {
         let membership = self.membership_index();
         let mut delayed = self.shipping.delayed_move.lock().expect("not poisoned");
         delayed.take_if(|(of, _)| *of != membership);
+
         let (_, since) = delayed.get_or_insert_with(|| {
             tracing::info!(shipped, "a replica moves when backups have the log that only it retains");
             (membership, Instant::now())
@@ -198,8 +204,10 @@ impl RpcServer {
     /// Takes the announcement of the shipping node. `self` is the server of shard 0.
     pub(super) fn note_shipped(&self, shipped: &[Option<u64>]) {
         self.shipping.set_shipped(shipped.first().copied().flatten());
-        for (shard, index) in (0..).zip(shipped).skip(1) {
-            self.shards.get(self.log.shard_id(shard)).inspect(|server| server.shipping.set_shipped(*index));
+        for (number, index) in (0..).zip(shipped).skip(1) {
+            if let Some(server) = self.shards.get(self.log.shard_id(number)) {
+                server.shipping.set_shipped(*index);
+            }
         }
     }
 
@@ -208,6 +216,7 @@ impl RpcServer {
         if self.trust.is_trusted() { self.log.committed(self.shard) } else { 0 }
     }
 
+    /// What this replica has of the log at `index`, for the node that ships it.
     pub(super) fn report_position(&self, index: u64) -> PositionReport {
         if self.last_shippable() < index {
             return PositionReport::default();
@@ -220,14 +229,14 @@ impl RpcServer {
         }
     }
 
-    /// Serves [`Consensus::log_from_other_member`].
+    /// The committed entries after the one with this index and term, in the format of the log archive.
     pub(super) async fn log_after(&self, index: u64, term: u64) -> io::Result<Option<GoodCopy>> {
         let last = self.last_shippable();
+        if last <= index || term_at(&self.log, self.shard, index) != Some(term) {
+            return Ok(None);
+        }
         // A restore would execute a discarded request.
-        if last <= index
-            || term_at(&self.log, self.shard, index) != Some(term)
-            || index < self.history.discards.barrier()
-        {
+        if index < self.history.discards.barrier() {
             return Ok(None);
         }
 
@@ -239,7 +248,9 @@ impl RpcServer {
         };
 
         let mut out = Vec::new();
-        entries.iter().for_each(|entry| append_entry(&mut out, entry));
+        for entry in &entries {
+            append_entry(&mut out, entry);
+        }
         Ok((!out.is_empty()).then(|| GoodCopy::Bytes(out.into())))
     }
 }

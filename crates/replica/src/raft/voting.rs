@@ -49,18 +49,23 @@ impl RpcServer {
     /// Whether this node may vote for the candidate, as far as openraft cannot know: after a restart, a loss
     /// of entries or a takeover.
     fn may_vote(&self, request: &VoteRequest<TypeConfig>, is_transfer: bool) -> bool {
-        let is_free =
-            || is_transfer || Instant::now() >= self.votes_from || self.is_only_voter.load(Ordering::Relaxed);
-        self.trust.allows(request.last_log_id.as_ref(), is_transfer)
-            && is_free()
-            && self.identity.may_lead_after(request.last_log_id.as_ref().map_or(0, term_of))
+        let last = request.last_log_id.as_ref();
+        self.trust.allows(last, is_transfer)
+            && self.is_free_of_earlier_promises(is_transfer)
+            && self.identity.may_lead_after(last.map_or(0, term_of))
+    }
+
+    /// Whether a vote breaks no lease that this node has granted before its restart (R3). A leader gives up
+    /// its lease with a transfer, and the only voter has granted none.
+    fn is_free_of_earlier_promises(&self, is_transfer: bool) -> bool {
+        is_transfer || Instant::now() >= self.votes_from || self.is_only_voter.load(Ordering::Relaxed)
     }
 
     /// An injected bug: treats a candidate's log as at least as long as this node's.
     pub(super) fn inflate_candidate_log(&self, mut request: Request) -> Request {
-        if let Request::Vote(r) | Request::PreVote(r) = &mut request {
+        if let Request::Vote(vote) | Request::PreVote(vote) = &mut request {
             let own = self.log.state(self.shard).last.map(|(index, term)| log_id(term, index));
-            r.last_log_id = r.last_log_id.max(own);
+            vote.last_log_id = vote.last_log_id.max(own);
         }
         request
     }

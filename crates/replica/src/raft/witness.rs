@@ -18,10 +18,8 @@ impl WitnessMetadata {
     /// Responds to a witness that has the metadata as of index `known`. This node has applied at least
     /// `applied`.
     pub(crate) fn respond(&self, known: u64, applied: u64, level: u16) -> Response {
-        let (changed, outline) = &*self.0.lock().expect("not poisoned");
-        Response::Metadata(
-            applied.max(*changed),
-            (*changed > known).then(|| outline.clone().into_snapshot((0, 0), level)),
-        )
+        let (changed_at, metadata) = &*self.0.lock().expect("not poisoned");
+        let update = (*changed_at > known).then(|| metadata.clone().into_snapshot((0, 0), level));
+        Response::Metadata(applied.max(*changed_at), update)
     }
 }

@@ -15,6 +15,11 @@ use crate::types::{Member, Membership, MembershipChange, NodeId, TypeConfig};
 /// later.
 pub const NOT_LEADING: &str = "this node does not lead, or has not heard from a majority for a moment";
 
+/// How long a leadership transfer is awaited on a fast network.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The message for a membership change that openraft has refused.
 fn refusal(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> String {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NOT_LEADING.to_owned(),
@@ -63,12 +68,12 @@ impl Consensus {
     /// # Errors
     /// If there is no joint configuration, or this node is not the leader.
     pub async fn finish_change(&self) -> Result<(), String> {
-        let joint = {
+        let voter_sets = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             metrics.membership_config.membership().voter_sets().clone()
         };
-        match &joint[..] {
+        match &voter_sets[..] {
             [_, .., wanted] => self.set_voters(wanted.iter().copied().collect()).await,
             _ => Err("no membership change is in progress".to_owned()),
         }
@@ -90,21 +95,16 @@ impl Consensus {
     /// Transfers leadership to `to`, and waits for the handover for 2 s, or longer on a slow network.
     pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
+            // Recovering voters cannot vote in a transfer, and would otherwise wait for this leader.
             if let RaftView { is_leader: true, term, .. } = self.own_view() {
                 self.trust.resign(term);
             }
             self.raft.trigger().transfer_leader(to).await.map_err(|e| e.to_string())?;
-            let end = Instant::now() + self.leadership.raft_clock.stretch(Duration::from_secs(2));
+
+            let end = Instant::now() + self.leadership.raft_clock.stretch(TRANSFER_TIMEOUT);
             while Instant::now() < end {
-                self.pause(Duration::from_millis(10)).await;
-                let view = self.view();
-                // A shard other than shard 0 may already have been transferred again. In a switchover, any
-                // node of the region will do.
-                let is_handed_over = (!self.identity.is_shard_zero()
-                    || view.is_standby(self.identity.node_id()))
-                    && !view.is_leader
-                    && view.leader.is_some();
-                if view.leader == Some(to) || is_handed_over {
+                self.pause(TRANSFER_POLL_INTERVAL).await;
+                if self.is_handed_over(to) {
                     return Ok(());
                 }
             }
@@ -113,5 +113,15 @@ impl Consensus {
                  it can"
             ))
         })
+    }
+
+    /// Whether a leadership transfer to node `to` has succeeded.
+    fn is_handed_over(&self, to: NodeId) -> bool {
+        let view = self.view();
+        // A shard other than shard 0 may already have been transferred again. In a switchover, any node of
+        // the region will do.
+        let accepts_any_leader = !self.identity.is_shard_zero() || view.is_standby(self.identity.node_id());
+        let has_other_leader = !view.is_leader && view.leader.is_some();
+        view.leader == Some(to) || (accepts_any_leader && has_other_leader)
     }
 }

@@ -8,7 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use quorate_env::Env;
 use quorate_env::net::BoxFuture;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::MemoryStamp;
 use quorate_keyspace::batch::{self, BatchBuilder, Header};
 use quorate_keyspace::level;
@@ -87,15 +87,23 @@ impl Proposer {
 
     /// The conditions for a new entry that openraft does not check.
     fn may_propose(&self) -> bool {
+        !self.predates_fork() && !self.is_losing_its_vote() && self.region_lease.is_valid()
+    }
+
+    /// Whether this node's term is from before the takeover or recovery that started its timeline.
+    fn predates_fork(&self) -> bool {
         let floor = self.identity.proposal_floor();
-        let predates_fork = floor > 0 && self.raft.metrics().borrow_watched().current_term < floor;
+        floor > 0 && self.raft.metrics().borrow_watched().current_term < floor
+    }
 
-        // Recovering voters do not poll a former voter, so they could elect a leader without an entry that it
-        // commits. The refusal starts with the joint configuration, a whole round trip before the entry that
-        // ends the vote. So no batch can follow that entry.
-        let is_demoted = self.is_demoted.load(Ordering::Relaxed) && !is_injected(Bug::FormerVoterProposes);
-
-        !predates_fork && !is_demoted && self.region_lease.is_valid()
+    /// Whether this node must refuse writes because of its demotion.
+    ///
+    /// Recovering voters do not poll a former voter, so they could elect a leader without an entry that it
+    /// commits. The refusal starts with the joint configuration, a whole round trip before the entry that
+    /// ends the vote. So no batch can follow that entry.
+    fn is_losing_its_vote(&self) -> bool {
+        inject!(FormerVoterProposes => return false);
+        self.is_demoted.load(Ordering::Relaxed)
     }
 
     /// Proposes a batch that already carries the leader's timestamp and seed. Calls `on_refused` if the batch
@@ -107,6 +115,7 @@ impl Proposer {
             return on_refused();
         }
 
+        // Only this error means that the batch was not appended. After any other, it may yet be committed.
         let responder = Responder::new(move |result| {
             if let Err(ClientWriteError::ForwardToLeader(_)) = result {
                 on_refused();
@@ -121,6 +130,8 @@ impl Proposer {
         let Ok(mut header) = batch::parse_header(&batch.bytes) else {
             return tracing::warn!("a forwarded batch is malformed");
         };
+
+        // Every replica must apply the entry alike, so the entry carries all that depends on the leader.
         header.semantics = self.level.load(Ordering::Relaxed);
         header.time_ms = self.clock.now_ms();
         header.seed = self.env.random.next_seed();
@@ -129,6 +140,7 @@ impl Proposer {
         header.few_replicas = self.few_replicas.load(Ordering::Relaxed);
         header.in_outage = self.freshness.is_in_outage();
         batch::patch_header(&mut batch.bytes, &header);
+
         self.propose(batch.freeze(), on_refused).await;
     }
 }
@@ -136,7 +148,8 @@ impl Proposer {
 impl Consensus {
     /// Proposes batches on this node, which must be the leader. A rejection comes back as an event.
     pub(crate) fn propose(&self, batches: Vec<Bytes>) -> impl Future<Output = ()> + use<> {
-        let (proposer, events) = (self.proposer.clone(), self.events.tx.clone());
+        let proposer = self.proposer.clone();
+        let events = self.events.tx.clone();
         async move {
             // A batch may wait for space in Raft's queue, and a later batch must not overtake it.
             let _turn = proposer.order_lock.lock().await;

@@ -67,6 +67,7 @@ pub(super) fn doubts_without_vote(doubts: LogDoubts, was_empty: bool) -> LogDoub
     if may_have_voted || doubts.is_trusted() {
         return doubts;
     }
+
     // A replica votes before it acknowledges, so no cut has taken what it acknowledged. A cut majority would
     // elect no leader (R141).
     LogDoubts { torn: true, vote: false, discarded: false, ..doubts }

@@ -87,26 +87,23 @@ impl Consensus {
     /// other nodes send one request to the leader. Returns `None` if no leader is known or it does not
     /// respond in time.
     pub(crate) async fn read_index(&self, leader: Option<NodeId>) -> Option<ReadIndex> {
-        let me = self.identity.node_id();
-        if is_injected(Bug::ReadAfterLease) && leader == Some(me)
-            || is_injected(Bug::FollowerReadWithoutIndex) && leader != Some(me)
-        {
+        let is_leader = leader == Some(self.identity.node_id());
+        let bug = if is_leader { Bug::ReadAfterLease } else { Bug::FollowerReadWithoutIndex };
+        if is_injected(bug) {
             return Some(ReadIndex { index: 0, now_ms: self.clock.now_ms() });
         }
-        match leader {
-            Some(id) if id == me => {
-                let index = self.leadership.read_index().await.ok()?;
-                Some(ReadIndex { index, now_ms: self.clock.now_ms() })
-            }
-            Some(id) => {
-                // Only a leader with another history has a lower commit index than this node.
-                let committed = self.history.committed();
-                match self.call(id, Request::ReadIndex, self.request_timeout(id, READ_INDEX_TIMEOUT)).await {
-                    Ok(Response::ReadIndex(r)) if r.index >= committed => Some(r),
-                    _ => None,
-                }
-            }
-            None => None,
+
+        let leader = leader?;
+        if is_leader {
+            let index = self.leadership.read_index().await.ok()?;
+            return Some(ReadIndex { index, now_ms: self.clock.now_ms() });
+        }
+
+        // Only a leader with another history has a lower commit index than this node had before the request.
+        let committed = self.history.committed();
+        match self.call(leader, Request::ReadIndex, self.request_timeout(leader, READ_INDEX_TIMEOUT)).await {
+            Ok(Response::ReadIndex(read)) if read.index >= committed => Some(read),
+            _ => None,
         }
     }
 
@@ -127,18 +124,20 @@ impl Consensus {
             return Ok(self.probe.lock().expect("not poisoned").clone());
         }
         match self.call(id, Request::Probe, self.request_timeout(id, PROBE_TIMEOUT)).await? {
-            Response::Probe(p) => Ok(p),
+            Response::Probe(probe) => Ok(probe),
             other => Err(io::Error::other(format!("unexpected response: {other:?}"))),
         }
     }
 
     /// Requests the free space of another member. Returns `None` if it does not report any.
     pub async fn disk_space_of(&self, id: NodeId) -> Option<DiskSpace> {
+        // An older binary closes the connection after a request that it does not know (R86).
         let request = match self.identity.max_level_of(id) {
             ..disk_space::SINCE_LEVEL => return None,
             disk_space::SEGMENT_SINCE_LEVEL.. => Request::DiskSpaceAndSegment,
             _ => Request::DiskSpace,
         };
+
         match self.call(id, request, self.request_timeout(id, PROBE_TIMEOUT)).await {
             Ok(Response::DiskSpaceAndSegment(space, segment)) => {
                 space.map(|space| DiskSpace { segment: Some(segment), ..space })
@@ -176,6 +175,7 @@ impl Consensus {
     ) -> io::Result<Outcome> {
         let dialer =
             Dialer { env: env.clone(), identity: identity.clone(), keyring: Keyring::new(secret.clone()) };
+        // The receiver takes `newest` from the handshake.
         let request = Request::Join(JoinRequest { id, member, pace, newest: 0 });
         crate::transport::join_rpc(&dialer, bus, |_| request).await.map(Outcome::from_response)
     }

@@ -9,7 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use quorate_bus::secret::Secret;
 use quorate_env::net::BoxFuture;
 use quorate_env::{Env, Instant, Listener};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::{Log, ShardId};
 use tokio::sync::mpsc;
 use tracing::Instrument;
@@ -23,6 +23,7 @@ use crate::identity::{Identity, start_records};
 use crate::progress::ApplyProgress;
 use crate::raft::Raft;
 use crate::raft::discards::Discards;
+use crate::raft::disk_stall::DiskStall;
 use crate::raft::history::History;
 use crate::raft::history::summary::LogSummary;
 use crate::raft::leader_lease::Leadership;
@@ -99,6 +100,7 @@ impl Consensus {
         Box::pin(async move {
             let RaftArgs { env, dir, log, identity, secret, timing, bus, doubts, discard_orders } = start;
             seed::install(env.random.clone());
+
             let shard = ShardId(0);
             let promises_end = Some(stored_promise::renew(&env, identity.dir(), &timing)?);
             let progress = Arc::new(ApplyProgress::open(&env, &identity));
@@ -106,6 +108,7 @@ impl Consensus {
             if !doubts.is_trusted() {
                 *node_shared.recovering() = RecoveringShards::of_suspect_log(log.shards());
             }
+
             let keyring = Keyring::open(&env, &identity, secret);
             let begin = ShardArgs {
                 env,
@@ -136,13 +139,18 @@ impl Consensus {
     ) -> BoxFuture<'a, io::Result<(Self, ReplicaFeed)>> {
         Box::pin(async move {
             let was_empty = self.bootstrap_log(shard, founders).await?;
+
+            // A shard in which this node has never taken part has lost nothing, whatever happened to the log.
             let has_vote = self.log.vote(shard).is_some();
             let is_new = was_empty && !has_vote && !self.node_shared.recovering().includes(shard);
-            let doubts = match (is_new, has_vote) {
-                (true, _) => LogDoubts::default(),
-                (false, true) => self.doubts,
-                (false, false) => doubts_without_vote(self.doubts, was_empty),
+            let doubts = if is_new {
+                LogDoubts::default()
+            } else if has_vote {
+                self.doubts
+            } else {
+                doubts_without_vote(self.doubts, was_empty)
             };
+
             let node_shared = NodeShared {
                 clock: Some(self.clock.clone()),
                 peers: Some(self.peers.clone()),
@@ -167,6 +175,8 @@ impl Consensus {
         })
     }
 
+    /// Opens the files of a shard, and starts openraft and the background tasks. The caller makes the
+    /// returned server reachable.
     async fn start_group(
         begin: ShardArgs,
         handler: Arc<dyn ClusterHandler>,
@@ -183,6 +193,8 @@ impl Consensus {
             node_shared,
             bootstrap_from,
         } = begin;
+
+        // The stored state.
         let snapshots =
             SnapshotStore::open(&env, dir.clone(), log.clone())?.within(node_shared.disk_space.clone());
         // Fail here if a snapshot is missing. openraft would request a new one and wait for ever, because no
@@ -190,11 +202,14 @@ impl Consensus {
         let snapshot = snapshots.newest_with_log(shard)?;
         let (events, receiver) = EventSender::new(env.memory.clone());
         let freshness = Arc::<ReadFreshness>::default();
-        let (progress, orders) = (node_shared.progress.clone(), &node_shared.discard_orders);
+        let progress = node_shared.progress.clone();
+        let orders = &node_shared.discard_orders;
         let discards = Discards::open(&env, &dir, identity.clone(), snapshots.clone(), progress, orders)?;
         let summary = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
         let history =
             Arc::new(History::new(summary, identity.clone(), discards, freshness.clone(), events.tx.clone()));
+
+        // openraft's log and state machine.
         let storage = LogStorage {
             integrity: identity.integrity().clone(),
             history: Some(history.clone()),
@@ -205,27 +220,26 @@ impl Consensus {
             events.clone(),
             snapshots.clone(),
             history.clone(),
-            snapshot.as_ref().map(|s| s.0.clone()),
+            snapshot.as_ref().map(|(meta, _)| meta.clone()),
         );
-        let position = log.clone();
-        // A snapshot is acknowledged before the log is reset to its index.
+
+        // What handshakes check and report.
         let covered = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id).map_or(0, |id| id.index);
-        if identity.is_shard_zero() && !is_injected(Bug::StartsKnownOnceApplied) {
+        if identity.is_shard_zero() {
             let file = snapshot.as_ref().map(|(_, file)| file);
-            identity.set_stored_starts(start_records::on_disk(&snapshots, file, &log, covered)?);
+            load_stored_starts(&identity, &snapshots, file, &log, covered)?;
         }
-        identity.set_position(move || {
-            let last = position.state(shard).last.map_or(0, |(index, _)| index).max(covered);
-            let vote = position.vote(shard).and_then(|bytes| decode_vote(&bytes).ok());
-            (last, vote.map_or(0, |vote| vote.leader_id.term))
-        });
+        report_position(&identity, log.clone(), shard, covered);
+
+        // openraft's network.
         let clock = node_shared.clock.clone().unwrap_or_else(|| Arc::new(Clock::new(timing.clock_step_max)));
         let dialer = Dialer { env: env.clone(), identity: identity.clone(), keyring: keyring.clone() };
         let peers = match &node_shared.peers {
             Some(first) => first.of_shard(dialer),
             None => Peers::new(dialer, clock.clone(), Arc::new(PeerPromises::new(timing.shared()))),
         };
-        let raft_clock = RaftClock::new(timing.heartbeat, timing.election.1);
+        let (_, election_max) = timing.election;
+        let raft_clock = RaftClock::new(timing.heartbeat, election_max);
         let is_silent = Arc::<AtomicBool>::default();
         let is_voter = Arc::<AtomicBool>::default();
         let announced = storage.announced.clone();
@@ -243,24 +257,24 @@ impl Consensus {
             log: log.clone(),
             shard,
         };
+
+        // When this node may vote.
         let alone = storage.is_only_voter.clone();
-        // A restarted voter has forgotten its lease promise to the leader, so it waits until any lease has
-        // expired (R3).
-        let mut silence_end = Instant::now() + timing.silence_after_restart();
-        if let Some(end) = node_shared.promises_end.filter(|_| !is_injected(Bug::RestartShortensPromise)) {
-            silence_end = silence_end.max(end);
-        }
-        let forgets_promise = is_injected(Bug::VoteAfterRestart);
-        let has_voted = (log.vote(shard).is_some() && !forgets_promise) || !doubts.is_trusted();
+        let silence_end = end_of_earlier_promises(&timing, node_shared.promises_end);
+        let has_voted = may_have_voted(&log, shard, doubts);
         let votes_from = if has_voted { silence_end } else { Instant::now() };
         let trust = Arc::new(LogTrust::new(doubts));
         if !doubts.is_trusted() {
             node_shared.recovering().insert(shard);
         }
+
+        // openraft starts with elections disabled.
         let config = Arc::new(raft_config(&timing).map_err(io::Error::other)?);
         let raft = Raft::new(identity.node_id(), config, network, storage, machine);
         let raft = adaptive_timeouts::scope(raft_clock.clone(), raft).await.map_err(io::Error::other)?;
         ignore_leader_contacts(&raft);
+
+        // The handle.
         let region_lease = RegionLease::default();
         let proposer = Proposer::new(
             raft.clone(),
@@ -283,17 +297,17 @@ impl Consensus {
         let probe = Arc::new(Mutex::new(Probe { pace: timing.shared(), ..Probe::default() }));
         let this = Self {
             raft: raft.clone(),
-            env: env.clone(),
-            identity: identity.clone(),
-            trust: trust.clone(),
-            history: history.clone(),
+            env,
+            identity,
+            trust,
+            history,
             publisher: Publisher::new(peers.clone()),
-            peers: peers.clone(),
-            clock: clock.clone(),
+            peers,
+            clock,
             timing,
             log,
             events,
-            probe: probe.clone(),
+            probe,
             snapshot_phase: Arc::default(),
             search_inbox: Default::default(),
             witness_metadata: Arc::default(),
@@ -302,62 +316,122 @@ impl Consensus {
             digests: Arc::default(),
             start_progress: Arc::default(),
             snapshots: snapshots.clone(),
-            proposer: proposer.clone(),
+            proposer,
             freshness,
-            leadership: leadership.clone(),
+            leadership,
             doubts,
-            keyring: keyring.clone(),
-            node_shared: node_shared.clone(),
+            keyring,
+            node_shared,
             shutdown: Shutdown::default(),
             runtime: tokio::runtime::Handle::current(),
         };
+
+        // Only a node that cannot have promised a lease to another campaigns at once. `control_elections`
+        // enables the elections of all others.
         this.update_members(&alone);
         let is_free = !has_voted || (doubts.is_trusted() && alone.load(Ordering::Relaxed));
         raft.runtime_config().elect(is_free && bootstrap_from.is_none() && this.may_campaign());
-        tokio::spawn(this.clone().watch(alone.clone()).instrument(this.span()));
-        tokio::spawn(leadership.clone().run_heartbeats().instrument(this.span()));
-        tokio::spawn(
-            this.clone().control_elections(votes_from, trust.clone(), bootstrap_from).instrument(this.span()),
-        );
-        if shard == ShardId(0) {
-            tokio::spawn(this.clone().stop_if_copy());
-            tokio::spawn(this.clone().compare_histories());
-        }
-        tokio::spawn(this.clone().compare_digests());
-        let server = RpcServer {
-            disk_stall,
-            raft,
-            log: this.log.clone(),
-            shard,
-            identity,
-            keyring,
-            limiter: node_shared.limiter,
-            peers,
-            snapshots: snapshots.clone(),
-            proposer,
-            clock,
-            handler,
-            leadership,
-            votes_from,
-            trust,
-            history,
-            is_only_voter: alone,
-            probe,
-            snapshot_phase: this.snapshot_phase.clone(),
-            search_inbox: this.search_inbox.clone(),
-            witness_metadata: this.witness_metadata.clone(),
-            host_state: this.host_state.clone(),
-            shipping: this.shipping.clone(),
-            digests: this.digests.clone(),
-            events: this.events.tx.clone(),
-            inbox: Inbox::new(this.events.tx.clone(), this.peers.subscriber_counts().clone()),
-            refused: Mutex::default(),
-            shutdown: this.shutdown.clone(),
-            disk_space: node_shared.disk_space,
-            shards: node_shared.shards,
-        };
+        this.spawn_tasks(alone.clone(), votes_from, bootstrap_from);
+
+        let server = this.rpc_server(handler, disk_stall, votes_from, alone);
         Ok((this, ReplicaFeed { events: receiver, snapshot, snapshots }, Arc::new(server)))
     }
+
+    /// Starts the background tasks of a shard. `alone` tracks whether this node is the only voter.
+    fn spawn_tasks(&self, alone: Arc<AtomicBool>, votes_from: Instant, bootstrap_from: Option<Self>) {
+        tokio::spawn(self.clone().watch(alone).instrument(self.span()));
+        tokio::spawn(self.leadership.clone().run_heartbeats().instrument(self.span()));
+        let elections = self.clone().control_elections(votes_from, self.trust.clone(), bootstrap_from);
+        tokio::spawn(elections.instrument(self.span()));
+
+        // These concern the whole data directory.
+        if self.shard() == ShardId(0) {
+            tokio::spawn(self.clone().stop_if_copy());
+            tokio::spawn(self.clone().compare_histories());
+        }
+        tokio::spawn(self.clone().compare_digests());
+    }
+
+    /// The RPC server that shares its state with this handle.
+    fn rpc_server(
+        &self,
+        handler: Arc<dyn ClusterHandler>,
+        disk_stall: Arc<DiskStall>,
+        votes_from: Instant,
+        is_only_voter: Arc<AtomicBool>,
+    ) -> RpcServer {
+        RpcServer {
+            disk_stall,
+            raft: self.raft.clone(),
+            log: self.log.clone(),
+            shard: self.shard(),
+            identity: self.identity.clone(),
+            keyring: self.keyring.clone(),
+            limiter: self.node_shared.limiter.clone(),
+            peers: self.peers.clone(),
+            snapshots: self.snapshots.clone(),
+            proposer: self.proposer.clone(),
+            clock: self.clock.clone(),
+            handler,
+            leadership: self.leadership.clone(),
+            votes_from,
+            trust: self.trust.clone(),
+            history: self.history.clone(),
+            is_only_voter,
+            probe: self.probe.clone(),
+            snapshot_phase: self.snapshot_phase.clone(),
+            search_inbox: self.search_inbox.clone(),
+            witness_metadata: self.witness_metadata.clone(),
+            host_state: self.host_state.clone(),
+            shipping: self.shipping.clone(),
+            digests: self.digests.clone(),
+            events: self.events.tx.clone(),
+            inbox: Inbox::new(self.events.tx.clone(), self.peers.subscriber_counts().clone()),
+            refused: Mutex::default(),
+            shutdown: self.shutdown.clone(),
+            disk_space: self.node_shared.disk_space.clone(),
+            shards: self.node_shared.shards.clone(),
+        }
+    }
+}
+
+/// Tells `identity` the starts of members that the snapshot and the log record, which handshakes must know
+/// before those entries are applied. `covered` is the last index of the snapshot. Blocks.
+fn load_stored_starts(
+    identity: &Identity,
+    snapshots: &SnapshotStore,
+    file: Option<&SnapshotFile>,
+    log: &Log,
+    covered: u64,
+) -> io::Result<()> {
+    inject!(StartsKnownOnceApplied => return Ok(()));
+    identity.set_stored_starts(start_records::on_disk(snapshots, file, log, covered)?);
+    Ok(())
+}
+
+/// Lets handshakes report the last index and the term of a shard, whose snapshot ends at `covered`.
+fn report_position(identity: &Identity, log: Log, shard: ShardId, covered: u64) {
+    identity.set_position(move || {
+        // A snapshot is acknowledged before the log is reset to its index.
+        let last = log.state(shard).last.map_or(0, |(index, _)| index).max(covered);
+        let vote = log.vote(shard).and_then(|bytes| decode_vote(&bytes).ok());
+        (last, vote.map_or(0, |vote| vote.leader_id.term))
+    });
+}
+
+/// When every lease has expired that a voter may have promised before its restart (R3). `stored_end` covers
+/// earlier runs with longer timeouts.
+fn end_of_earlier_promises(timing: &Timing, stored_end: Option<Instant>) -> Instant {
+    let end = Instant::now() + timing.silence_after_restart();
+    inject!(RestartShortensPromise => return end);
+    stored_end.map_or(end, |stored_end| end.max(stored_end))
+}
+
+/// Whether an earlier run may have voted in a shard, and so have promised a lease. A suspect log may have
+/// lost the vote.
+fn may_have_voted(log: &Log, shard: ShardId, doubts: LogDoubts) -> bool {
+    inject!(VoteAfterRestart => return !doubts.is_trusted());
+    log.vote(shard).is_some() || !doubts.is_trusted()
 }
 
 /// Keeps the server metrics from waking their readers for each message of the leader, whose time they
@@ -376,11 +450,13 @@ fn ignore_leader_contacts(raft: &Raft) {
 }
 
 fn raft_config(timing: &Timing) -> Result<openraft::Config, String> {
+    let (election_min, election_max) = timing.election;
     let config = openraft::Config {
         cluster_name: "quorate".to_owned(),
         heartbeat_interval: timing.heartbeat.as_millis() as u64,
-        election_timeout_min: timing.election.0.as_millis() as u64,
-        election_timeout_max: timing.election.1.as_millis() as u64,
+        election_timeout_min: election_min.as_millis() as u64,
+        election_timeout_max: election_max.as_millis() as u64,
+        // One hour. openraft's default would abort every transfer of more than 200 ms.
         install_snapshot_timeout: 3_600_000,
         max_payload_entries: 1024,
         // A slow apply must not block Raft itself (R20).

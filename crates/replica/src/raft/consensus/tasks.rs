@@ -18,8 +18,9 @@ use crate::types::NodeId;
 
 /// Timeout of the first request that a started node sends to each member.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The initial and the maximum backoff between attempts of that first request.
-const ANNOUNCE_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
+/// The initial backoff between attempts of that first request.
+const ANNOUNCE_BACKOFF_MIN: Duration = Duration::from_millis(20);
+const ANNOUNCE_BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 impl Consensus {
     /// Enables elections once no lease promise of an earlier run can be broken (R3), and disables them
@@ -32,19 +33,24 @@ impl Consensus {
         bootstrap_from: Option<Self>,
     ) {
         tokio::spawn(self.clone().announce_run());
+
         clock::sleep_until(votes_from).await;
+        // A log without the entry of the last takeover must not win an election.
         while !self.may_campaign() {
             clock::sleep(self.timing.heartbeat).await;
         }
         if let Some(first) = bootstrap_from {
             self.favor_preferred_leader(&first).await;
         }
+
         loop {
             if !trust.is_trusted() {
                 self.raft.runtime_config().elect(false);
                 self.recover_voter(&trust).await;
             }
             self.raft.runtime_config().elect(true);
+
+            // A member can report at any time that this data directory is out of date.
             self.identity.distrusted().await;
             trust.distrust();
         }
@@ -59,44 +65,44 @@ impl Consensus {
     /// Contacts each member until it has admitted or rejected this node once.
     async fn announce_run(self) {
         let me = self.identity.node_id();
-        let announce = |id: NodeId| {
-            let this = &self;
-            async move {
-                let mut pause = ANNOUNCE_BACKOFF.0;
-                while let Err(error) =
-                    this.call(id, Request::LogStatus, this.request_timeout(id, ANNOUNCE_TIMEOUT)).await
-                {
-                    if Denied::is_proven(&error) || error.kind() == io::ErrorKind::NotFound {
-                        return;
-                    }
-                    clock::sleep(pause).await;
-                    pause = (pause * 2).min(ANNOUNCE_BACKOFF.1);
-                }
-            }
-        };
         let members = self.view().members.into_keys().filter(|id| *id != me);
-        futures_util::future::join_all(members.map(announce)).await;
+        futures_util::future::join_all(members.map(|id| self.announce_run_to(id))).await;
+    }
+
+    async fn announce_run_to(&self, id: NodeId) {
+        let mut pause = ANNOUNCE_BACKOFF_MIN;
+        // Any request will do, because the handshake makes the checks.
+        while let Err(error) =
+            self.call(id, Request::LogStatus, self.request_timeout(id, ANNOUNCE_TIMEOUT)).await
+        {
+            if Denied::is_proven(&error) || error.kind() == io::ErrorKind::NotFound {
+                return;
+            }
+            clock::sleep(pause).await;
+            pause = (pause * 2).min(ANNOUNCE_BACKOFF_MAX);
+        }
     }
 
     /// Tracks changes of leader and membership until Raft stops.
     pub(super) async fn watch(self, alone: Arc<AtomicBool>) {
         let mut metrics = self.raft.server_metrics();
-        let (mut last, mut recorded_peers) = ((0, None), None);
+        let mut reported = (0, None);
+        let mut recorded_peers = None;
         loop {
-            let now = {
-                let m = metrics.borrow_watched();
-                let leader = m.vote.committed.then_some(m.vote.leader_id.voted_for);
-                (m.vote.leader_id.term, leader)
-            };
-            if now != last {
-                last = now;
-                tracing::info!(term = now.0, leader = now.1, "leadership");
-                let _ = self.events.tx.send(Event::Leader { term: now.0, leader: now.1 });
+            let vote = metrics.borrow_watched().vote;
+            let term = vote.leader_id.term;
+            let leader = vote.committed.then_some(vote.leader_id.voted_for);
+            if (term, leader) != reported {
+                reported = (term, leader);
+                tracing::info!(term, leader, "leadership");
+                let _ = self.events.tx.send(Event::Leader { term, leader });
             }
+
             self.update_members(&alone);
             if self.identity.is_shard_zero() {
                 self.record_peers(&mut recorded_peers);
             }
+
             if metrics.changed().await.is_err() {
                 let _ = self.events.tx.send(Event::Stopped);
                 return;
@@ -104,24 +110,31 @@ impl Consensus {
         }
     }
 
+    /// Passes the last membership in the log to the parts that do not read openraft's metrics. `alone` is set
+    /// to whether this node is the only voter.
     pub(super) fn update_members(&self, alone: &AtomicBool) {
+        let me = self.identity.node_id();
         let view = self.own_view();
+
         for (id, member) in &view.members {
-            if *id != self.identity.node_id() {
+            if *id != me {
                 self.peers.set_addr(*id, member);
             }
         }
+        // A node that has received no membership yet keeps the peers that it has.
         if !view.members.is_empty() {
             self.peers.retain(&view.members);
             if self.identity.is_shard_zero() {
                 self.clock.retain(&view.members);
             }
         }
+
+        let is_alone = view.voters == [me];
         self.history.set_membership(self.membership_index(), &view.voters);
-        self.leadership.is_voter.store(view.voters.contains(&self.identity.node_id()), Ordering::Relaxed);
+        self.leadership.is_voter.store(view.voters.contains(&me), Ordering::Relaxed);
         self.proposer.is_demoted.store(self.is_demoted(), Ordering::Relaxed);
-        let is_alone = view.voters == [self.identity.node_id()];
         alone.store(is_alone, Ordering::Relaxed);
+
         // The membership of the other shards follows that of shard 0.
         if self.identity.shard() == ShardId(0) {
             self.log.set_inline_writes(is_alone);

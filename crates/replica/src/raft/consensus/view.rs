@@ -61,48 +61,48 @@ impl Consensus {
         self.host_state.leader_view().unwrap_or_else(|| self.own_view())
     }
 
+    /// The state of this node's own Raft instance, even on a non-hosting node.
     pub(in crate::raft) fn own_view(&self) -> RaftView {
         let metrics = self.raft.metrics();
-        let m = metrics.borrow_watched();
-        let membership = m.membership_config.membership();
-        let is_leader = m.state == ServerState::Leader;
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let is_leader = metrics.state == ServerState::Leader;
+        let quorum_acked = metrics.last_quorum_acked.filter(|_| is_leader);
+
         RaftView {
-            term: m.current_term,
-            leader: m.current_leader,
+            term: metrics.current_term,
+            leader: metrics.current_leader,
             is_leader,
             voters: membership.voter_ids().collect(),
             members: members_of(membership),
-            matched: matched(&m),
-            last: m.last_log_index.unwrap_or(0),
-            committed: m.local_committed.as_ref().map_or(0, |l| l.index),
+            matched: matched(&metrics),
+            last: metrics.last_log_index.unwrap_or(0),
+            committed: metrics.local_committed.as_ref().map_or(0, |id| id.index),
             joint: membership.voter_sets().len() > 1,
-            purged: m.purged.map_or(0, |l| l.index),
-            quorum_ms: m
-                .last_quorum_acked
-                .filter(|_| is_leader)
-                .map(|t| self.leadership.raft_clock.real(t.0).elapsed().as_millis() as u64),
+            purged: metrics.purged.map_or(0, |id| id.index),
+            quorum_ms: quorum_acked
+                .map(|at| self.leadership.raft_clock.real(at.0).elapsed().as_millis() as u64),
         }
     }
 
     /// When this node, as leader, last heard from each member and each non-hosting node.
     pub(crate) fn last_contacts(&self) -> BTreeMap<NodeId, Option<Instant>> {
         let metrics = self.raft.metrics();
-        let m = metrics.borrow_watched();
+        let metrics = metrics.borrow_watched();
         let me = self.identity.node_id();
-        let heard = |id| {
-            m.heartbeat
-                .as_ref()
-                .and_then(|all| all.get(&id).cloned().flatten())
-                .map(|at| self.leadership.raft_clock.real(at.0))
+        let last_contact = |id: NodeId| {
+            if id == me {
+                return Some(Instant::now());
+            }
+            let at = metrics.heartbeat.as_ref()?.get(&id).cloned().flatten()?;
+            Some(self.leadership.raft_clock.real(at.0))
         };
-        let members = m.membership_config.membership().nodes();
-        let members = members.map(|(id, _)| (*id, if *id == me { Some(Instant::now()) } else { heard(*id) }));
-        let others = if self.identity.is_shard_zero() { Vec::new() } else { self.peers.all() };
-        others
-            .into_iter()
-            .map(|id| (id, self.host_state.last_non_hosting_contact(id)))
-            .chain(members)
-            .collect()
+        let members = metrics.membership_config.membership().nodes().map(|(id, _)| (*id, last_contact(*id)));
+
+        // Every node hosts shard 0. The members come last, so that their contacts replace those of the peers.
+        let peers = if self.identity.is_shard_zero() { Vec::new() } else { self.peers.all() };
+        let non_hosting = peers.into_iter().map(|id| (id, self.host_state.last_non_hosting_contact(id)));
+        non_hosting.chain(members).collect()
     }
 
     /// Whether this node, as leader, has heard from a member within the given time.

@@ -1,5 +1,5 @@
 use openraft::type_config::TypeConfigExt;
-use quorate_inject::inject;
+use quorate_inject::{Bug, inject};
 
 use super::*;
 

@@ -36,16 +36,25 @@ impl Consensus {
                 last_round = Instant::now();
                 self.identity.forget_deleted_losses();
                 due.extend(self.identity.stopped_members().into_keys());
-                due.extend(self.peers.ids().into_iter().filter(|_| !self.history.quorum().is_serving));
+                // Another history may be the reason why this node has no leader.
+                if !self.history.quorum().is_serving {
+                    due.extend(self.peers.ids());
+                }
             }
-            for id in due.into_iter().filter(|id| called.insert(*id)) {
-                calls.spawn(self.clone().exchange_with(id));
+
+            // A member that does not respond has only one call in progress.
+            for id in due {
+                if called.insert(id) {
+                    calls.spawn(self.clone().exchange_with(id));
+                }
             }
+            debug_assert!(calls.len() <= called.len(), "a member is called twice at a time");
 
             self.end_distrust();
         }
     }
 
+    /// Exchanges reports with a member, and acts on its report. Returns `id`.
     async fn exchange_with(self, id: NodeId) -> NodeId {
         if let Ok(addr) = self.peers.addr_of(id)
             && let Ok(other) = self.peers.dialer.exchange_reports(&addr, || self.history.report_to(id)).await

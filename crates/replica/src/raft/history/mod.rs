@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use tokio::sync::mpsc;
 
 use super::discards::Discards;
@@ -95,11 +95,12 @@ impl History {
             QuorumState { is_serving: false, has_one_voter: voters.len() == 1, membership_index };
     }
 
+    /// Records the commit index, up to which the checks let no leader replace an entry.
     pub(super) fn record_commit(&self, index: u64) {
         // The checkers must see the loss that these bugs cause, which the commit index would prevent.
-        if [Bug::TruncateCommitted, Bug::StartsKnownOnceApplied].into_iter().any(is_injected) {
-            return;
-        }
+        inject!(TruncateCommitted => return);
+        inject!(StartsKnownOnceApplied => return);
+
         self.summary.log.record_commit(self.summary.shard, index);
     }
 
@@ -141,6 +142,7 @@ impl History {
         // node's entries.
         let last_term = report.positions.last().map(|position| position.term);
         let has_led = vote.is_some_and(|it| it.voted_for == report.node && Some(it.term) == last_term);
+        // The vote may have changed while the report was made.
         if !has_led || vote != self.vote().map(|vote| vote.leader_id) {
             return Err(io::Error::other("this node does not lead"));
         }
@@ -161,8 +163,11 @@ impl History {
     /// Checks the report with which a leader has opened a connection.
     pub(super) fn check_leader(&self, leader: &HistoryReport) -> io::Result<()> {
         self.stop_if_older_copy(leader);
+
+        // A leader's log ends with an entry of its own term.
         let term = leader.positions.last().map_or(0, |position| position.term);
         self.check_leader_positions(term, Some(leader), Vec::new())?;
+
         self.summary.complete_from(&leader.positions);
         Ok(())
     }
@@ -192,6 +197,8 @@ impl History {
     ) -> io::Result<()> {
         let end = Position { index: last.index, term: term_of(&last), checksum: None };
         self.check_leader_positions(vote.leader_id.term, leader.as_ref(), vec![end])?;
+
+        // The snapshot replaces the entries from which this node could compute those positions itself.
         if self.will_install(vote, last) {
             self.summary.expect_snapshot((end.index, end.term), leader.unwrap_or_default().positions).await;
         }
@@ -205,22 +212,9 @@ impl History {
 
     /// Acts on another node's report on its committed entries.
     pub(super) fn compare_with(&self, other: &HistoryReport) {
-        if self.identity.incarnation_of(other.node) == Some(other.incarnation)
-            && other.node != self.identity.node_id()
-        {
-            self.identity.store_stopped_member(other.node, other.stopped);
-        } else if matches!(other.stopped, Some(Cause::OtherHistory { .. }))
-            && !self.identity.was_removed(other.node)
-        {
-            self.identity.store_loss(&format!(
-                "a node {} that this cluster does not know has stopped with another history, and its data \
-                 directory may have acknowledged writes",
-                other.node
-            ));
-        }
-        if is_injected(Bug::CopyIsNotInformed) {
-            return;
-        }
+        self.record_whether_stopped(other);
+        inject!(CopyIsNotInformed => return);
+
         // A stopped node is on no timeline. Neither it nor a removed node may stop the nodes that have
         // continued without it.
         if other.bus_cluster != self.identity.bus_cluster() || self.identity.was_removed(other.node) {
@@ -231,8 +225,29 @@ impl History {
         if let Some(index) = self.first_conflict(&other.positions) {
             self.resolve_conflict(other, index);
         }
+
+        // A log that is merely short contradicts nothing. This node only has to catch up before it votes.
         if other.receiver.as_ref().is_some_and(|known| known.short_run == Some(self.identity.run())) {
             self.identity.set_distrusted("this node has less than it acknowledged");
+        }
+    }
+
+    /// Stores whether the sender of a report has stopped with a contradiction, so that the status can warn.
+    fn record_whether_stopped(&self, other: &HistoryReport) {
+        let is_known_member = self.identity.incarnation_of(other.node) == Some(other.incarnation)
+            && other.node != self.identity.node_id();
+        if is_known_member {
+            return self.identity.store_stopped_member(other.node, other.stopped);
+        }
+
+        // The node may have joined in a history that this cluster has lost.
+        let has_other_history = matches!(other.stopped, Some(Cause::OtherHistory { .. }));
+        if has_other_history && !self.identity.was_removed(other.node) {
+            self.identity.store_loss(&format!(
+                "a node {} that this cluster does not know has stopped with another history, and its data \
+                 directory may have acknowledged writes",
+                other.node
+            ));
         }
     }
 
@@ -261,6 +276,7 @@ impl History {
         Err(io::Error::other(format!("the leader has another history at entry {index}")))
     }
 
+    /// The first index at which a log with these positions contradicts this node's.
     fn first_conflict(&self, other: &[Position]) -> Option<u64> {
         let forced_term = self.identity.proposal_floor();
         // No recovery replaces what a single voter has committed, unless that voter is a copy which has
@@ -269,9 +285,12 @@ impl History {
         self.summary.first_conflict(other, if keeps_all { 0 } else { forced_term })
     }
 
+    /// Stops this node, or leaves that to the other one, whose log contradicts this node's from `index` on.
     fn resolve_conflict(&self, other: &HistoryReport, index: u64) {
         let own = self.quorum();
+        // An older copy stops by its own rule. This node must then continue, or no writer would remain.
         let other_stops = self.knows_run_missing_in(other) && older_copy_yields_to(other.quorum, true, own);
+
         if !other_stops && yields_to(own, other.quorum, index) {
             self.stop(Cause::OtherHistory { shard: self.summary.shard.number(), index }, other);
         } else {
@@ -279,6 +298,7 @@ impl History {
         }
     }
 
+    /// Stops this node if the report proves that its data directory was rolled back, and it has to yield.
     fn stop_if_older_copy(&self, other: &HistoryReport) {
         // Committed entries that the other node lacks were served in an earlier run.
         let has_served = || self.freshness.age().is_some() || self.first_conflict(&other.positions).is_some();
@@ -287,43 +307,43 @@ impl History {
         }
     }
 
+    /// Whether the other node has met a run of this node that this data directory does not remember.
     fn lacks_run_known_to(&self, other: &HistoryReport) -> bool {
-        if is_injected(Bug::ReusedIdentity) {
-            return false;
-        }
+        inject!(ReusedIdentity => return false);
+
         let own = self.identity.run_history();
         let known = other.receiver.as_ref().filter(|known| known.incarnation == self.identity.incarnation());
         known.is_some_and(|known| known.runs.iter().any(|run| own.lacks(*run)))
     }
 
+    /// Whether this node has met a run of the other node that its data directory does not remember.
     fn knows_run_missing_in(&self, other: &HistoryReport) -> bool {
-        if is_injected(Bug::ReusedIdentity) {
-            return false;
-        }
+        inject!(ReusedIdentity => return false);
+
         self.identity.incarnation_of(other.node) == Some(other.incarnation)
             && self.identity.known_runs(other.node).into_iter().any(|run| other.runs.lacks(run))
     }
 
+    /// Stores the contradiction, and stops this node.
     fn stop(&self, cause: Cause, other: &HistoryReport) {
-        // Entries that are not known to be committed count here, because they may have been acknowledged.
-        let own = self.summary.up_to(u64::MAX);
-        let conflicts =
-            [first_collision(&own, &other.positions), first_term_conflict(&own, &other.positions)];
-        let fork = conflicts
-            .into_iter()
-            .flatten()
-            .min()
-            .filter(|index| is_fork_point(&own, &other.positions, *index));
+        let fork = self.fork_point(&other.positions);
         let common = fork.filter(|_| self.identity.is_shard_zero()).map(|index| index - 1);
 
-        let error = self.identity.store_contradiction(Contradiction {
-            cause,
-            common,
-            addresses: other.addresses.clone(),
-        });
+        let contradiction = Contradiction { cause, common, addresses: other.addresses.clone() };
+        let error = self.identity.store_contradiction(contradiction);
         let _is_stopping = self.events.send(Event::Failed(error));
     }
 
+    /// The first entry that differs in the two logs, if the positions prove which one that is.
+    fn fork_point(&self, other: &[Position]) -> Option<u64> {
+        // Entries that are not known to be committed count here, because they may have been acknowledged.
+        let own = self.summary.up_to(u64::MAX);
+        let conflicts = [first_collision(&own, other), first_term_conflict(&own, other)];
+        let first = conflicts.into_iter().flatten().min()?;
+        is_fork_point(&own, other, first).then_some(first)
+    }
+
+    /// The report for node `to` on the entries up to `end`.
     fn report(&self, to: NodeId, end: u64) -> HistoryReport {
         let receiver = self.identity.incarnation_of(to).map(|incarnation| KnownMember {
             incarnation,
@@ -344,7 +364,8 @@ impl History {
         QuorumState { is_serving, ..*self.membership.lock().expect("not poisoned") }
     }
 
-    /// A repair may have copied a snapshot from a later term than that of the vote.
+    /// The highest term of this node's vote and log. A repair may have copied a snapshot from a later term
+    /// than that of the vote.
     fn highest_term(&self) -> u64 {
         let logged = self.summary.log.state(self.summary.shard).last.map_or(0, |(_, term)| term);
         logged.max(self.vote().map_or(0, |vote| vote.leader_id.term))

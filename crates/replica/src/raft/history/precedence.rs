@@ -13,6 +13,7 @@ pub(super) fn yields_to(own: QuorumState, other: QuorumState, fork: u64) -> bool
     // If both have changed theirs, the indexes say nothing about their age, and only break a tie.
     let rank = |it: QuorumState| (it.membership_index.min(fork), !it.has_one_voter, it.membership_index);
     let has_older_membership = rank(own) < rank(other);
+
     match (own.is_serving, other.is_serving) {
         (true, true) => has_older_membership,
         // No other node has confirmed the history of a single voter.

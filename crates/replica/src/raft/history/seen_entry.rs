@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_env::{Op, Queue, clock};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::IndexTerm;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -26,7 +26,7 @@ use crate::transport::history::exchanges_reports;
 use crate::transport::messages::{Request, Response};
 use crate::types::NodeId;
 
-/// It lies beside the snapshots, and has a CRC-32C and a [`Record`].
+/// The file beside the snapshots, with a CRC-32C and a [`Record`].
 const FILE: &str = ".seen";
 const FILE_BYTES_MAX: usize = 512;
 /// The first entries of a term may have no random seed, so the node asks until it has this many positions.
@@ -39,7 +39,7 @@ const UNCHECKED_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
-    /// See [`Identity::bus_cluster`](crate::identity::Identity::bus_cluster).
+    /// The [timeline](crate::identity::Identity::bus_cluster) on which the entry was seen.
     timeline: u64,
     entry: IndexTerm,
     /// Committed positions in the term of the entry, which a restored group may use again.
@@ -63,7 +63,9 @@ impl SeenEntries {
     pub(crate) fn open(consensus: Consensus) -> Self {
         let path: Arc<Path> = consensus.history.summary.dir.join(FILE).into();
         let file = consensus.env.disk.read(&path, 0, FILE_BYTES_MAX).unwrap_or_default();
-        let stored = decode_record(&file).filter(|_| !is_injected(Bug::SeenEntryForgotten));
+        let mut stored = decode_record(&file);
+        inject!(SeenEntryForgotten => stored = None);
+
         Self {
             consensus,
             path,
@@ -120,12 +122,13 @@ impl SeenEntries {
         Record { timeline: self.consensus.identity.bus_cluster(), entry, samples }
     }
 
-    async fn sample_term_of(&self, entry: IndexTerm) {
+    /// Asks the leader for positions in the term of `entry`, unless this node has enough of them.
+    async fn sample_term_of(&self, entry @ (_, term): IndexTerm) {
         if self.record_of(entry).samples.len() < SAMPLES_MIN
             && let Some(leader) = self.leader.get()
             && let Some(mut summary) = self.consensus.summary_of(leader).await
         {
-            summary.retain(|position| position.term == entry.1);
+            summary.retain(|position| position.term == term);
             self.samples.replace(summary);
         }
     }
@@ -141,7 +144,9 @@ impl SeenEntries {
             return Some(());
         }
 
-        if self.consensus.lacks_entry(self.leader.get()?, record).await? && must_exist() {
+        // A recovery may also happen during the request.
+        let is_lacking = self.consensus.lacks_entry(self.leader.get()?, record).await?;
+        if is_lacking && must_exist() {
             self.samples.take();
             identity.store_loss(&format!(
                 "shard {} has lost acknowledged writes up to entry {index}: its nodes were restored from \
@@ -164,6 +169,7 @@ impl SeenEntries {
             return;
         }
 
+        // The file may not exist yet.
         let create = Op::Create { path: self.path.to_path_buf(), len: 0 };
         if let Err(error) = submit([create].into_iter().chain(write()).collect()).await {
             tracing::debug!(%error, "cannot store the last entry that this node has seen");
@@ -174,7 +180,10 @@ impl SeenEntries {
 impl Consensus {
     /// Whether a leader lacks a committed entry. `None` if it does not respond.
     async fn lacks_entry(&self, leader: NodeId, record: &Record) -> Option<bool> {
-        let seen = Position { index: record.entry.0, term: record.entry.1, checksum: None };
+        let (index, term) = record.entry;
+        let seen = Position { index, term, checksum: None };
+
+        // The read index covers every entry that was committed before the request.
         let limit = self.request_timeout(leader, REQUEST_TIMEOUT);
         let Response::ReadIndex(read) = self.call(leader, Request::ReadIndex, limit).await.ok()? else {
             return None;
@@ -184,9 +193,13 @@ impl Consensus {
             return Some(is_behind);
         }
 
+        // A restored group may have reached the index again, with other entries.
         let other = self.summary_of(leader).await?;
         let conflict = first_term_conflict(&[seen], &other).or(first_collision(&record.samples, &other));
-        (other.last()?.index >= seen.index).then_some(conflict.is_some())
+
+        // A summary that ends before the entry decides nothing, so the caller asks again.
+        let covers_entry = other.last()?.index >= seen.index;
+        covers_entry.then_some(conflict.is_some())
     }
 
     /// The summary of a leader's committed entries.
@@ -208,7 +221,7 @@ fn encode_record(record: &Record) -> Vec<u8> {
     [&crc32c::crc32c(&contents).to_le_bytes()[..], &contents].concat()
 }
 
-/// The rest of a longer record may follow.
+/// Decodes an intact record at the start of `file`. The rest of a longer record may follow it.
 fn decode_record(file: &[u8]) -> Option<Record> {
     let (record, _) = decode_first(file.get(4..)?).ok()?;
     file.starts_with(&encode_record(&record)).then_some(record)

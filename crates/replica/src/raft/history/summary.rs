@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate_env::{Disk, Queue};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::{IndexTerm, Log, ShardId};
 use tokio::sync::oneshot;
 
@@ -32,7 +32,9 @@ pub(crate) struct LogSummary {
     compacted: Mutex<Compacted>,
 }
 
+/// What is known of the entries before the log.
 struct Compacted {
+    /// The summary of the entries that the log no longer has.
     positions: Vec<Position>,
     /// The last entry of a received snapshot, and the summary of its sender.
     received: Option<(IndexTerm, Vec<Position>)>,
@@ -44,10 +46,12 @@ impl LogSummary {
     pub(crate) fn open(log: Log, shard: ShardId, disk: Arc<dyn Disk>, dir: PathBuf, cluster: u64) -> Self {
         let stored = read(&*disk, &dir.join(FILE)).filter(|(owner, _)| *owner == cluster);
         let mut positions = stored.map(|(_, positions)| positions).unwrap_or_default();
+
         // A crash may have come between the file and its purge.
         let received = positions.last().map(|last| ((last.index, last.term), positions.clone()));
         let purged = log.state(shard).purged.map_or(0, |(index, _)| index);
         positions.retain(|position| position.index <= purged);
+
         Self { log, shard, disk, dir, cluster, compacted: Mutex::new(Compacted { positions, received }) }
     }
 
@@ -62,10 +66,13 @@ impl LogSummary {
         let state = self.log.state(self.shard);
         let end = end.min(state.last.map_or(0, |(index, _)| index));
         let purged = state.purged.map_or(0, |(index, _)| index);
+
+        // The compacted part. Log compaction adds its positions before it purges the entries.
         let mut positions = self.compacted().positions.clone();
         positions.retain(|position| position.index <= purged);
         positions.extend(state.purged.map(|(index, term)| Position { index, term, checksum: None }));
 
+        // The log, one term at a time.
         let mut next = purged + 1;
         while let Some(first) = self.position(next).filter(|_| next <= end) {
             // All nodes must sample the same entries, so a term that began before the log counts from its
@@ -73,6 +80,7 @@ impl LogSummary {
             let stored_start = positions.iter().rev().take_while(|it| it.term == first.term).last();
             let start = stored_start.unwrap_or(&first).index;
             let last = self.end_of_term(first, end);
+
             let sampled = SAMPLED_OFFSETS.iter().map(|offset| start + offset).filter(|index| *index < last);
             positions.extend(sampled.chain([last]).filter_map(|index| self.position(index)));
             next = last + 1;
@@ -87,12 +95,13 @@ impl LogSummary {
     ///
     /// A forced recovery may have replaced committed entries of the terms before `forced_term`.
     pub(crate) fn first_conflict(&self, other: &[Position], forced_term: u64) -> Option<u64> {
-        if is_injected(Bug::LeaderHistoryUnchecked) {
-            return None;
-        }
+        inject!(LeaderHistoryUnchecked => return None);
+
+        // Two different entries with one index and term are a conflict even if they are not committed.
         let (committed, mut own) = self.to_compare_with(other);
         let collision = first_collision(&own, other);
 
+        // Another term at an index is normal, unless this node has committed its entry.
         own.retain(|position| position.index <= committed && position.term >= forced_term);
         // A log that has reached that term will keep its earlier entries.
         let other = if has_reached(other, forced_term) { other } else { &[] };
@@ -108,9 +117,9 @@ impl LogSummary {
     /// Takes the positions of compacted entries from a log with the same history. An upgrade, a repair or a
     /// lost file leaves gaps in them.
     pub(super) fn complete_from(&self, other: &[Position]) {
-        if [Bug::LostSummaryStaysLost, Bug::CompactionForgetsHistory].into_iter().any(is_injected) {
-            return;
-        }
+        inject!(LostSummaryStaysLost => return);
+        inject!(CompactionForgetsHistory => return);
+
         let Some((purged, _)) = self.log.state(self.shard).purged else { return };
         if self.commit_not_covered_by(other).is_some() || self.first_conflict(other, 0).is_some() {
             return;
@@ -142,9 +151,10 @@ impl LogSummary {
         let mut high = end;
         while low < high {
             let middle = low + (high - low).div_ceil(2);
-            match self.log.term_of(self.shard, middle) == Some(first.term) {
-                true => low = middle,
-                false => high = middle - 1,
+            if self.log.term_of(self.shard, middle) == Some(first.term) {
+                low = middle;
+            } else {
+                high = middle - 1;
             }
         }
         low
@@ -157,10 +167,12 @@ impl LogSummary {
         last @ (index, term): IndexTerm,
         mut positions: Vec<Position>,
     ) {
+        inject!(CompactionForgetsHistory => return);
         // The log has these entries itself.
-        if self.log.term_of(self.shard, index) == Some(term) || is_injected(Bug::CompactionForgetsHistory) {
+        if self.log.term_of(self.shard, index) == Some(term) {
             return;
         }
+
         positions.retain(|position| position.index <= index);
         positions.push(Position { index, term, checksum: None });
         let positions = sorted(positions);
@@ -173,9 +185,8 @@ impl LogSummary {
 
     /// Keeps the positions up to `last`. Call it before the log drops these entries.
     pub(crate) fn before_purge(&self, last: IndexTerm) {
-        if is_injected(Bug::CompactionForgetsHistory) {
-            return;
-        }
+        inject!(CompactionForgetsHistory => return);
+
         let (index, term) = last;
         let is_repeated = self.log.state(self.shard).purged.is_some_and(|(purged, _)| purged >= index);
         if is_repeated {
@@ -201,12 +212,12 @@ impl LogSummary {
     /// Writes the file in the log's queue, so that it is durable before a later purge is.
     fn store(&self, positions: &[Position], done: Option<oneshot::Sender<()>>) {
         // This write syncs the snapshot directory, which would hide the bug.
-        if is_injected(Bug::FoundSnapshotNotSynced) {
-            return;
-        }
+        inject!(FoundSnapshotNotSynced => return);
+
         let contents = encode(&(self.cluster, positions));
         let checksum = crc32c::crc32c(&contents).to_le_bytes();
         let ops = write_atomically(self.dir.join(FILE), [&checksum[..], &contents].concat().into());
+
         let report = |result: std::io::Result<()>| match result {
             Ok(()) => _ = done.map(|done| done.send(())),
             Err(error) => tracing::warn!(%error, "cannot store the positions of the compacted log"),
@@ -219,12 +230,14 @@ impl LogSummary {
     }
 }
 
+/// The cluster ID and the positions in the file, unless it is missing or damaged.
 fn read(disk: &dyn Disk, path: &Path) -> Option<(u64, Vec<Position>)> {
     let file = disk.read(path, 0, FILE_BYTES_MAX).ok()?;
     let intact =
         file.split_first_chunk().filter(|(sum, contents)| **sum == crc32c::crc32c(contents).to_le_bytes());
-    if intact.is_none() {
+    let Some((_, contents)) = intact else {
         tracing::warn!("{} is damaged: this node takes its contents from the next leader", path.display());
-    }
-    decode(intact?.1).ok()
+        return None;
+    };
+    decode(contents).ok()
 }

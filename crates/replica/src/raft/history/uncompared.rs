@@ -8,7 +8,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use quorate_env::Env;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::{IndexTerm, ShardId};
 
 use super::History;
@@ -46,10 +46,12 @@ impl Uncompared {
 
     /// The entries up to this committed one, unless they need not be kept.
     pub(crate) fn up_to(identity: &Identity, shard: ShardId, (index, term): IndexTerm) -> Option<Self> {
+        inject!(UncomparedLogIsReplaced => return None);
+
         // A forced recovery has reported its loss itself, and the log of a witness is useless without a
         // snapshot.
         let is_forced = term < identity.proposal_floor();
-        if index == 0 || is_forced || identity.is_witness() || is_injected(Bug::UncomparedLogIsReplaced) {
+        if index == 0 || is_forced || identity.is_witness() {
             return None;
         }
         Some(Self(format!(
@@ -111,21 +113,21 @@ impl History {
         // The operator permits the snapshot by deleting the warning.
         let refusal = uncompared.refusal();
         let has_warned = self.refusal.lock().expect("not poisoned").as_ref() == Some(&refusal);
-        if has_warned && !self.identity.warns_of(&refusal) {
-            return Ok(());
+        if has_warned {
+            return if self.identity.warns_of(&refusal) { Err(io::Error::other(refusal)) } else { Ok(()) };
         }
 
-        if !has_warned {
-            let count = copies(&proposer.env, self.identity.dir()).len() as u64 + 1;
-            match uncompared.keep_copy(&proposer.env, &self.identity, BLOCKING_COPY_BYTES_MAX / count).await {
-                Ok(true) => return Ok(()),
-                Ok(false) => {}
-                Err(error) => tracing::error!(%error, "cannot copy the log and the snapshots"),
-            }
-            self.identity.store_loss(&refusal);
-            *self.refusal.lock().expect("not poisoned") =
-                self.identity.warns_of(&refusal).then(|| refusal.clone());
+        let count = copies(&proposer.env, self.identity.dir()).len() as u64 + 1;
+        match uncompared.keep_copy(&proposer.env, &self.identity, BLOCKING_COPY_BYTES_MAX / count).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(error) => tracing::error!(%error, "cannot copy the log and the snapshots"),
         }
+
+        // A warning that could not be stored must not count as deleted.
+        self.identity.store_loss(&refusal);
+        *self.refusal.lock().expect("not poisoned") =
+            self.identity.warns_of(&refusal).then(|| refusal.clone());
         Err(io::Error::other(refusal))
     }
 }

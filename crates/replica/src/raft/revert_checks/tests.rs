@@ -1,6 +1,6 @@
 //! The checks of a leader's requests, with and without their injected bugs.
 
-use quorate_inject::inject;
+use quorate_inject::{Bug, inject};
 
 use super::*;
 
