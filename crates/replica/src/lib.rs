@@ -12,7 +12,7 @@
 //!
 //! # Layers
 //!
-//! From the top down. A module imports only from its own row and the rows below; `tests/layers.py` checks
+//! From the top down. A module imports only from its own row and the rows below; `tools/layers.py` checks
 //! this.
 //!
 //! | modules | purpose |
@@ -146,7 +146,8 @@ pub use transport::{
 pub use types::{Member, NodeId, Role, WITNESS_LEVEL};
 pub use write::command_buffer::{Args, CommandBuffer};
 pub use write::encoded_commands::EncodedCommands;
+pub use write::failure::Failure;
 pub use write::maxmemory::{Memory, MemoryProbe, RetainedShare, RetainedTotal};
-pub use write::outbox::{DELETE_DOCUMENT, Failure, LocalStep, Transaction, WatchToken, Watched};
 pub use write::parked::{ParkedPipeline, Rerouted};
 pub use write::prepared::WaitingClients;
+pub use write::transaction::{DELETE_DOCUMENT, LocalStep, Transaction, WatchToken, Watched};

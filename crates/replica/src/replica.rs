@@ -6,7 +6,10 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `event_loop` | the event loop and its periodic work |
+//! | `options`, `stats` | its limits and callbacks; its counters |
+//! | `event_loop` | the event loop |
+//! | `sweep` | its periodic work: timeouts, and the upkeep of the disk |
+//! | `internal_client` | receives the replies to the node's own commands |
 //! | `apply` | applies entries, on several cores where that pays |
 //! | `replies` | executes reads, and fails commands that time out |
 //! | `inline_reads` | lets a session execute small reads under the leader lease |
@@ -15,11 +18,14 @@
 //! | `events` | delivers Pub/Sub messages, keyspace notifications and invalidations |
 //! | `executor` | runs slow work without blocking Raft |
 //! | `log_compaction` | writes and installs snapshots, and purges the log |
-//! | `log_growth`, `disk_use` | the work since the last snapshot; the size of the next one, and freeing space without one |
+//! | `log_growth` | measures the work since the last snapshot |
+//! | `disk_use` | estimates the size of the next snapshot, and frees space without one |
 //! | `snapshot_schedule` | starts snapshots, on one voter at a time |
+//! | `scan_priority` | pauses apply while a snapshot or a digest retains too much memory |
 //! | `missing_files` | finds deleted and shortened files, and rewrites the control files |
 //! | `scrub` | verifies the log and the snapshots on disk, and replaces damaged files |
-//! | `backup` | streams a backup |
+//! | `retained_log` | repairs a damaged segment that must not be purged |
+//! | `backup`, `archive_source` | streams a backup; supplies the snapshot and the log for it |
 //! | `full_digest` | computes a digest of all contents |
 //! | `comparison` | compares that digest with the other replicas in the background |
 //! | `discard` | holds before an entry, and applies it without the requests that the operator discards |
@@ -28,6 +34,7 @@
 //! | `witness` | the replica of a witness |
 
 pub(crate) mod apply;
+mod archive_source;
 pub(crate) mod backup;
 pub(crate) mod comparison;
 mod discard;
@@ -37,10 +44,12 @@ pub(crate) mod events;
 pub(crate) mod executor;
 pub(crate) mod full_digest;
 mod inline_reads;
+mod internal_client;
 mod log_compaction;
 mod log_growth;
 mod missing_files;
 pub(crate) mod non_hosting;
+mod options;
 pub(crate) mod parallel;
 mod prepared;
 mod replies;
@@ -50,10 +59,12 @@ pub(crate) mod scrub;
 pub(crate) mod shared_keyspace;
 mod snapshot_schedule;
 pub(crate) mod stall_detection;
+mod stats;
+mod sweep;
 mod witness;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -63,17 +74,15 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_env::{Budget, Charge, Instant, MemoryUse, clock, wall_ms};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::acl::{Acl, NODE_USER};
+use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::psync::PsyncSource;
-use quorate_keyspace::{BlockedId, DATABASES_DEFAULT, DueCall, Keyspace, Reply, UnblockReason};
-use quorate_resp::Protocol;
+use quorate_keyspace::{BlockedId, DATABASES_DEFAULT, DueCall, Keyspace, UnblockReason};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::changesets::Changesets;
 use crate::client::{Client, OrderedCallback};
 use crate::conflict_archive::ConflictArchive;
-use crate::histogram::Histogram;
 use crate::identity::Identity;
 use crate::raft::consensus::{Consensus, ReplicaFeed};
 use crate::raft::forwarder::Forwarder;
@@ -82,7 +91,6 @@ use crate::read::read_index::{OnReadIndex, ReadQueue};
 use crate::snapshot::SnapshotStore;
 use crate::snapshot::load::load_reporting;
 use crate::start_progress::{ProgressReporter, Replay, StartPhase};
-use crate::trace::Tracer;
 use crate::transport::Publication;
 use crate::transport::messages::{Probe, ReadIndex};
 use crate::types::{NodeId, StoredMembership};
@@ -91,145 +99,30 @@ use crate::write::blocked_clients::BlockedClientTable;
 use crate::write::command_buffer::{self, CopyPacer};
 use crate::write::encoded_commands::EncodedCommands;
 use crate::write::gateways::GatewayMonitor;
-use crate::write::maxmemory::{Evictor, Memory, MemoryProbe, RetainedShare, RetainedTotal};
-use crate::write::outbox::{LocalStep, Outbox, Target, Transaction, bytes_of};
-use crate::write::parked::{ParkedCommands, ParkedPipeline, Rerouted};
+use crate::write::maxmemory::{Evictor, RetainedShare};
+use crate::write::outbox::{Outbox, Target, bytes_of};
+use crate::write::parked::{ParkedCommands, ParkedPipeline};
+use crate::write::transaction::{LocalStep, Transaction};
 use apply::report_user_changes;
 use disk_use::DiskUse;
-use events::{EventDispatcher, EventSink};
-use executor::{Executor, Inline, on_executor};
+use events::EventDispatcher;
+use executor::on_executor;
 use full_digest::Digests;
+use internal_client::InternalClient;
 use log_compaction::{SnapshotInProgress, check_level, must_be_metadata_only, usage_seed};
 use log_growth::LogGrowth;
 use non_hosting::{Hosting, NonHosting};
-use quorate_keyspace::ReplyFormat;
+use parallel::CostEstimate;
+use replies::ForwardedReplies;
 use shared_keyspace::SharedKeyspace;
 use stall_detection::StallDetector;
+use stats::Latencies;
 
 pub use event_loop::EventLoop;
 pub use non_hosting::ShardSize;
+pub use options::{EntryId, LiveLimits, Milestone, OnLeader, OnMetadata, OnMilestone, OnUsers, Options};
 pub use parallel::Cores;
-use parallel::CostEstimate;
-
-/// Called with the replicated settings at startup and after each change, before anything else runs.
-pub type OnMetadata = Rc<dyn Fn(&BTreeMap<String, Vec<u8>>)>;
-
-/// Called with the ACL users at startup and after each change, before anything else runs.
-pub type OnUsers = Rc<dyn Fn(&Arc<Acl>)>;
-
-/// Receives the number and the state of a shard. It must not call back into the replica.
-type OnState = Rc<dyn Fn(usize, &Keyspace)>;
-
-/// Called with the node ID of a new leader.
-pub type OnLeader = Rc<dyn Fn(u64)>;
-
-/// Identifies a log entry across shards.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EntryId {
-    /// The shard.
-    pub shard: u32,
-    /// The index in that shard's log.
-    pub index: u64,
-}
-
-/// A milestone in the execution of an entry or a batch of reads, for latency measurement.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Milestone {
-    /// Execution starts: of this entry, or of reads if `None`.
-    Begin(Option<EntryId>),
-    /// The keys that expire at the entry's time have been removed. Its commands follow.
-    Reclaimed,
-    /// Worker threads have finished. Their time is charged to the commands that they executed, not to the
-    /// next one.
-    Resumed,
-    /// The entry has been applied.
-    Applied,
-    /// A write or fsync of the log that was reported as stalled has completed after this long.
-    DiskDone(Duration),
-}
-
-/// Called at each milestone.
-pub type OnMilestone = Rc<dyn Fn(Milestone)>;
-
-/// The limits that may change while a node runs.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct LiveLimits {
-    /// How long the history of the keys is kept; zero turns it off.
-    pub history_keep: Duration,
-    /// The memory limit of the history and the read views.
-    pub history_bytes_max: usize,
-    /// The limit on bytes of log kept for a standby region.
-    pub backlog_bytes_max: u64,
-    /// The cluster ships its log to a backup location.
-    pub has_backups: bool,
-    /// The limit on the time that a restart takes to replay this shard's log; zero for none.
-    pub replay_time_max: Duration,
-}
-
-/// The limits and callbacks of a replica.
-#[derive(Clone)]
-pub struct Options {
-    /// Runs apply and reads.
-    pub executor: Rc<dyn Executor>,
-    /// Called when the replicated settings change.
-    pub on_metadata: OnMetadata,
-    /// Called after each entry, and after the keyspace was replaced.
-    pub on_state: OnState,
-    /// Called when the ACL users change.
-    pub on_users: OnUsers,
-    /// Receives the reports of an entry that has any. It must not call back into the replica.
-    pub on_reports: Rc<dyn Fn(apply::reports::EntryReports)>,
-    /// Receives the commands that need keys of other shards.
-    pub on_rerouted: Rc<dyn Fn(Rerouted)>,
-    /// Called when the leader changes. It must not call back into the replica.
-    pub on_leader: OnLeader,
-    /// Called at each milestone of execution.
-    pub on_milestone: OnMilestone,
-    /// Receives the batches that are traced.
-    pub tracer: Option<Tracer>,
-    /// Receives the events for this node's clients.
-    pub event_sink: EventSink,
-    /// Reports the memory usage of the process.
-    pub memory: MemoryProbe,
-    /// Shared by all replicas of the node.
-    pub retained: RetainedTotal,
-    /// The limit on bytes of pending writes. Above it, clients get `CLUSTERDOWN OVERLOADED`.
-    pub pending_bytes_max: usize,
-    /// A snapshot is due when the log has grown by this many bytes since the last one, or by that snapshot's
-    /// size if it is larger.
-    pub snapshot_log_bytes: u64,
-    /// How many bytes of log are kept by log compaction, for followers that lag a little.
-    pub log_keep_bytes: u64,
-    /// The limit on bytes of log kept for a follower that cannot keep up. The size of the last snapshot
-    /// applies if it is larger.
-    pub follower_log_max: u64,
-    /// Reports the limits that may change.
-    pub limits: Rc<dyn Fn() -> LiveLimits>,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            executor: Rc::new(Inline),
-            on_metadata: Rc::new(|_| ()),
-            on_users: Rc::new(|_| ()),
-            on_reports: Rc::new(|_| ()),
-            on_state: Rc::new(|_, _| ()),
-            on_rerouted: Rc::new(|_| unreachable!("a single shard reroutes nothing")),
-            on_leader: Rc::new(|_| ()),
-            on_milestone: Rc::new(|_| ()),
-            tracer: None,
-            event_sink: EventSink::default(),
-            memory: Rc::new(Memory::default),
-            retained: Rc::default(),
-            pending_bytes_max: 1 << 30,
-            snapshot_log_bytes: 256 << 20,
-            log_keep_bytes: 64 << 20,
-            follower_log_max: 1 << 30,
-            limits: Rc::new(LiveLimits::default),
-        }
-    }
-}
+pub use stats::Stats;
 
 /// Extra capacity for the batch header and the framing of a command.
 const BATCH_HEAD_BYTES: usize = 128;
@@ -240,14 +133,18 @@ pub struct Replica {
     shared: Rc<Shared>,
 }
 
+/// What the clones of a [`Replica`] share. The fields outside `inner` can be used while apply has borrowed
+/// it.
 struct Shared {
     consensus: Consensus,
     changesets: Changesets,
     conflict_archive: ConflictArchive,
+    /// Starts an iteration of the event loop.
     wakeup: Notify,
     /// Delivers read index responses to the event loop.
     read_indexes: mpsc::UnboundedSender<(u64, Option<ReadIndex>)>,
     inner: RefCell<Inner>,
+    /// See [`Replica::is_ready`].
     ready: Cell<bool>,
     /// On a witness: the index as of which it has the settings and users. Otherwise `u64::MAX`.
     metadata_index: Cell<u64>,
@@ -257,14 +154,13 @@ struct Shared {
     released: RefCell<Vec<(BlockedId, UnblockReason)>>,
 }
 
+/// The state that the event loop and the sessions change.
 pub(crate) struct Inner {
     pub(crate) keyspace: SharedKeyspace,
     pub(crate) digests: Digests,
     digest_history: Arc<crate::raft::divergence::DigestHistory>,
     progress: Arc<crate::progress::ApplyProgress>,
-    /// On a non-hosting node: the ID of the last read request, and the leader's replies to it that are not
-    /// delivered yet.
-    forwarded_replies: (u64, std::collections::VecDeque<non_hosting::recorded_replies::RecordedReply>),
+    forwarded_replies: ForwardedReplies,
     /// The recent cost of entries and of reads, on a node with several cores.
     apply_cost: CostEstimate,
     read_cost: CostEstimate,
@@ -272,6 +168,7 @@ pub(crate) struct Inner {
     options: Options,
     is_witness: bool,
     witness_metadata: Arc<WitnessMetadata>,
+    /// Set while this node does not host the shard.
     non_hosting: Option<Box<NonHosting>>,
     hosting: Hosting,
     outbox: Outbox,
@@ -285,12 +182,15 @@ pub(crate) struct Inner {
     reads: ReadQueue,
     /// The memory of pending writes and reads, charged to the node's budget.
     queued: Charge,
+    /// The leader that gets the batches and the read index requests.
     target: Target,
     /// The leader according to this node's own Raft instance. A non-hosting node ignores it.
     elected: Target,
+    /// The connection to the leader, if that is another node.
     forwarder: Option<Forwarder>,
     /// Whether the forwarder is connected to the leader.
     is_forwarder_connected: bool,
+    /// The term of the last applied entry.
     applied_term: u64,
     identity: Arc<Identity>,
     membership: StoredMembership,
@@ -324,95 +224,62 @@ pub(crate) struct Inner {
     started_ms: u64,
     /// The last term in which this node has applied an entry as the leader.
     led_term: Option<u64>,
-    /// The latest timestamp in the log from before that.
+    /// The latest timestamp in the log from before `started_ms`.
     time_before_start: u64,
-    /// The latencies of writes and of reads.
-    latencies: (Histogram, Histogram),
+    latencies: Latencies,
     last_snapshot_ms: u64,
     snapshot_times: log_compaction::SnapshotTimes,
     /// The keyspace's write count at the last snapshot.
     saved_version: u64,
 }
 
-/// Counters of a replica, for INFO.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Stats {
-    /// Entries applied since startup.
-    pub entries: u64,
-    /// Write commands executed for this node's clients.
-    pub writes: u64,
-    /// Reads executed.
-    pub reads: u64,
-    /// Snapshots written.
-    pub snapshots: u64,
-    /// Snapshots installed from a leader.
-    pub installs: u64,
-    /// Commands that failed with NOQUORUM or HELD.
-    pub not_applied: u64,
-    /// Commands that failed with UNKNOWN.
-    pub unknown: u64,
-    /// Commands that failed with OVERLOADED.
-    pub overloaded: u64,
-    /// Leader changes.
-    pub leader_changes: u64,
-    /// Commands that were executed in parallel with others.
-    pub parallel: u64,
+/// The state with which a replica starts, before it applies its log.
+struct StartState {
+    keyspace: Keyspace,
+    membership: StoredMembership,
+    growth: LogGrowth,
 }
 
-impl std::ops::Add for Stats {
-    type Output = Self;
+impl StartState {
+    /// Loads the startup snapshot. Without one, the state is empty.
+    fn load(consensus: &Consensus, feed: &ReplicaFeed) -> io::Result<Self> {
+        let Some((meta, file)) = &feed.snapshot else {
+            let mut keyspace = Keyspace::new(DATABASES_DEFAULT);
+            if consensus.identity.is_witness() {
+                keyspace.install_metadata(keyspace.shard_metadata());
+            }
+            return Ok(Self {
+                keyspace,
+                membership: StoredMembership::default(),
+                growth: LogGrowth::default(),
+            });
+        };
 
-    /// Sums the counters of two shards.
-    fn add(self, other: Self) -> Self {
-        Self {
-            entries: self.entries + other.entries,
-            writes: self.writes + other.writes,
-            reads: self.reads + other.reads,
-            snapshots: self.snapshots + other.snapshots,
-            installs: self.installs + other.installs,
-            not_applied: self.not_applied + other.not_applied,
-            unknown: self.unknown + other.unknown,
-            overloaded: self.overloaded + other.overloaded,
-            leader_changes: self.leader_changes + other.leader_changes,
-            parallel: self.parallel + other.parallel,
-        }
+        tracing::info!(bytes = file.bytes, "loading the snapshot");
+        let mut progress =
+            ProgressReporter::new(consensus.start_progress.clone(), StartPhase::Snapshot, file.bytes);
+        let began = Instant::now();
+        let report = |bytes| _ = progress.advance(bytes, began.elapsed());
+        let reader = feed.snapshots.reader(file)?;
+        let keyspace = load_reporting(reader, must_be_metadata_only(&consensus.identity), report)?;
+        check_level(&keyspace, &consensus.identity)?;
+
+        let covered = meta.last_log_id.as_ref().map_or(0, |id| id.index);
+        let growth = LogGrowth::after_snapshot(covered, file.bytes);
+        Ok(Self { keyspace, membership: meta.last_membership.clone(), growth })
     }
 }
 
-impl Replica {
-    /// Creates the replica and loads the startup snapshot. The caller must then drive [`EventLoop::run`].
-    pub fn new(consensus: Consensus, feed: ReplicaFeed, options: Options) -> io::Result<(Self, EventLoop)> {
-        let mut keyspace = Keyspace::new(DATABASES_DEFAULT);
-        let is_witness = consensus.identity.is_witness();
-        if is_witness {
-            keyspace.install_metadata(keyspace.shard_metadata());
-        }
-        let mut membership = StoredMembership::default();
-        let mut growth = LogGrowth::default();
-        if let Some((meta, file)) = &feed.snapshot {
-            tracing::info!(bytes = file.bytes, "loading the snapshot");
-            let (mut progress, began) = (
-                ProgressReporter::new(consensus.start_progress.clone(), StartPhase::Snapshot, file.bytes),
-                Instant::now(),
-            );
-            let report = |bytes| _ = progress.advance(bytes, began.elapsed());
-            keyspace = load_reporting(
-                feed.snapshots.reader(file)?,
-                must_be_metadata_only(&consensus.identity),
-                report,
-            )?;
-            check_level(&keyspace, &consensus.identity)?;
-            membership = meta.last_membership.clone();
-            growth =
-                LogGrowth::after_snapshot(meta.last_log_id.as_ref().map_or(0, |id| id.index), file.bytes);
-        }
-        consensus.digests.record_snapshot(&keyspace);
-        let (saved_version, time_before_start) = (keyspace.version(), keyspace.time_ms());
+impl Inner {
+    fn new(consensus: &Consensus, start: StartState, snapshots: SnapshotStore, options: Options) -> Self {
+        let StartState { keyspace, membership, growth } = start;
+        let saved_version = keyspace.version();
+        let time_before_start = keyspace.time_ms();
         let outbox =
             Outbox::new(consensus.identity.node_id(), consensus.identity.start(), options.pending_bytes_max);
-        let (answers, answers_rx) = mpsc::unbounded_channel();
         let last = consensus.log.state(consensus.shard()).last.map_or(0, |(index, _)| index);
-        let mut inner = Inner {
+
+        let mut inner = Self {
             replay: Replay::new(consensus.start_progress.clone(), keyspace.index(), last),
             disk_use: DiskUse::new(),
             evictor: Evictor::new(usage_seed(&consensus.identity), options.retained.clone()),
@@ -428,10 +295,10 @@ impl Replica {
             digests: Digests::default(),
             digest_history: consensus.digests.clone(),
             progress: consensus.apply_progress().clone(),
-            forwarded_replies: Default::default(),
+            forwarded_replies: ForwardedReplies::default(),
             apply_cost: CostEstimate::default(),
             read_cost: CostEstimate::default(),
-            is_witness,
+            is_witness: consensus.identity.is_witness(),
             witness_metadata: consensus.witness_metadata.clone(),
             non_hosting: None,
             hosting: Hosting::new(consensus.env.memory.clone()),
@@ -453,7 +320,7 @@ impl Replica {
             snapshot_in_progress: None,
             syncing: 0,
             reclaimed_at: 0,
-            snapshots: feed.snapshots,
+            snapshots,
             growth,
             log_kept: None,
             starts_proposed: BTreeSet::new(),
@@ -473,12 +340,21 @@ impl Replica {
             saved_version,
         };
         inner.note_snapshot(inner.growth.last_snapshot_bytes);
+        inner
+    }
+}
+
+impl Replica {
+    /// Creates the replica and loads the startup snapshot. The caller must then drive [`EventLoop::run`].
+    pub fn new(consensus: Consensus, feed: ReplicaFeed, options: Options) -> io::Result<(Self, EventLoop)> {
+        let start = StartState::load(&consensus, &feed)?;
+        consensus.digests.record_snapshot(&start.keyspace);
+        let inner = Inner::new(&consensus, start, feed.snapshots, options);
+
+        let fetches_metadata = inner.is_witness && consensus.identity.is_shard_zero();
+        let (answers, answers_rx) = mpsc::unbounded_channel();
         let shared = Shared {
-            metadata_index: Cell::new(if is_witness && consensus.identity.is_shard_zero() {
-                0
-            } else {
-                u64::MAX
-            }),
+            metadata_index: Cell::new(if fetches_metadata { 0 } else { u64::MAX }),
             consensus,
             changesets: inner.changesets.clone(),
             conflict_archive: inner.conflict_archive.clone(),
@@ -492,16 +368,15 @@ impl Replica {
         let this = Self { shared: Rc::new(shared) };
         this.shared.inner.borrow_mut().report_metadata_changes()?;
         this.note_clock(&mut this.shared.inner.borrow_mut());
-        Ok((
-            this.clone(),
-            EventLoop {
-                replica: this,
-                batch_pacer: BatchPacer::default(),
-                events: feed.events,
-                read_indexes: answers_rx,
-                background_due: Instant::now(),
-            },
-        ))
+
+        let event_loop = EventLoop {
+            replica: this.clone(),
+            batch_pacer: BatchPacer::default(),
+            events: feed.events,
+            read_indexes: answers_rx,
+            background_due: Instant::now(),
+        };
+        Ok((this, event_loop))
     }
 
     /// The Raft side of this replica.
@@ -558,15 +433,15 @@ impl Replica {
         self.shared.wakeup.notify_one();
     }
 
-    /// Like [`Self::write`] and [`Self::read_behind_writes`] for each of the commands. Returns false if the
-    /// caller must use those instead.
+    /// Adds a run of writes and reads to the open batch. Returns false if the caller must submit them one by
+    /// one, with [`Self::write`] and [`Self::read_behind_writes`].
     #[must_use]
     pub fn write_encoded(&self, client: &Rc<dyn Client>, commands: &EncodedCommands) -> bool {
         self.shared.wakeup.notify_one();
         self.shared.inner.borrow_mut().outbox.append(client, commands)
     }
 
-    /// Like [`Self::write`], for a very large command. It yields to other tasks while it copies the command
+    /// Submits a very large write in a batch of its own. It yields to other tasks while it copies the command
     /// (R20).
     pub async fn write_large(&self, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
         let copy = async |batch: &mut BatchBuilder| {
@@ -577,6 +452,8 @@ impl Replica {
         self.put_large(client, bytes_of(args), copy).await;
     }
 
+    /// Reserves `bytes` in the outbox, lets `copy` fill a new batch, and submits that. If the caller is
+    /// cancelled during the copy, the reservation is released.
     async fn put_large(
         &self,
         client: &Rc<dyn Client>,
@@ -592,8 +469,10 @@ impl Replica {
                 return shared.wakeup.notify_one();
             }
         };
+
         let mut batch = BatchBuilder::with_buffer(Vec::with_capacity(reserved.bytes + BATCH_HEAD_BYTES));
         let locals = copy(&mut batch).await;
+
         let bytes = reserved.keep();
         shared.inner.borrow_mut().outbox.put_large(client.clone(), batch, locals, bytes);
         shared.wakeup.notify_one();
@@ -606,7 +485,7 @@ impl Replica {
 
     /// Submits an internal write on behalf of an ACL user.
     pub fn write_internal_by(&self, user: u64, args: &[&[u8]]) -> impl Future<Output = Vec<u8>> + use<> {
-        let waiter = Rc::new(InternalClient { user, ..InternalClient::default() });
+        let waiter = InternalClient::of_user(user);
         self.write(&(waiter.clone() as Rc<dyn Client>), 0, args);
         waiter.wait_for_reply()
     }
@@ -618,7 +497,7 @@ impl Replica {
         db: usize,
         args: &[&[u8]],
     ) -> impl Future<Output = Vec<u8>> + use<> {
-        let waiter = Rc::new(InternalClient { user, ..InternalClient::default() });
+        let waiter = InternalClient::of_user(user);
         self.read(&(waiter.clone() as Rc<dyn Client>), db, args);
         waiter.wait_for_reply()
     }
@@ -626,9 +505,14 @@ impl Replica {
     /// Executes a read on the local state, without a read index. The caller must know that this is correct,
     /// and that none of the keys expires by `now_ms`.
     pub fn read_now(&self, client: &dyn Client, db: usize, args: &[&[u8]], now_ms: u64) {
-        let (keyspace, seed) = (&self.shared.inner.borrow().keyspace, self.seed());
+        let keyspace = &self.shared.inner.borrow().keyspace;
+        let seed = self.seed();
         let read = |now_ms| replies::write_read_reply(keyspace, client, (db, args), now_ms, seed);
-        read(now_ms).or_else(|| read(keyspace.time_ms()));
+        // At the log's own time, a read never needs a later entry.
+        if read(now_ms).is_none() {
+            read(keyspace.time_ms());
+        }
+
         self.shared.read_now.set(self.shared.read_now.get() + 1);
         client.done(keyspace.index());
     }
@@ -646,6 +530,7 @@ impl Replica {
         let consensus = &self.shared.consensus;
         let me = consensus.identity.node_id();
         let leader = self.shared.inner.borrow().target.leader;
+
         let matched = match leader {
             Some(id) if id == me => consensus.view().matched,
             Some(id) => consensus.probe(id).await.map(|p| p.matched).unwrap_or_default(),
@@ -669,6 +554,7 @@ impl Replica {
         let others: Vec<_> = consensus.view().members.into_keys().filter(|id| *id != me).collect();
         let mut answers: FuturesUnordered<_> =
             others.iter().map(|id| consensus.sync_on(*id, limit)).collect();
+
         let mut have = 0;
         while have < wanted
             && let Some(answer) = answers.next().await
@@ -685,6 +571,7 @@ impl Replica {
             tokio::task::spawn_local(async move { consensus.probe(id).await.ok() })
         };
         let tasks: Vec<_> = ids.iter().map(probe).collect();
+
         let mut probes = Vec::with_capacity(tasks.len());
         for task in tasks {
             probes.push(task.await.ok().flatten());
@@ -749,9 +636,7 @@ impl Replica {
 
     /// Queues a read behind the pending writes of its connection (R1).
     pub fn read_behind_writes(&self, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
-        if is_injected(Bug::ReadOutOfOrder) {
-            return self.read(client, db, args);
-        }
+        quorate_inject::inject!(ReadOutOfOrder => return self.read(client, db, args));
         self.shared.inner.borrow_mut().outbox.read(client.clone(), db, args);
         self.shared.wakeup.notify_one();
     }
@@ -762,17 +647,17 @@ impl Replica {
         self.shared.wakeup.notify_one();
     }
 
-    /// Like [`Self::read`], for a run without writes, except for its first `skipped` reads.
+    /// Queues the linearizable reads of a run without writes, except for its first `skipped` reads.
     pub fn read_encoded(&self, client: &Rc<dyn Client>, commands: &EncodedCommands, skipped: usize) {
         let reads = &mut self.shared.inner.borrow_mut().reads;
-        command_buffer::iter(&commands.reads)
-            .skip(skipped)
-            .for_each(|(db, args)| reads.command(client.clone(), db, &args));
+        for (db, args) in command_buffer::iter(&commands.reads).skip(skipped) {
+            reads.command(client.clone(), db, &args);
+        }
         self.shared.wakeup.notify_one();
     }
 
-    /// Like [`Self::read`], for a payload with one script or transaction. If it turns out to need the log, it
-    /// moves there together with the later reads of its client.
+    /// Queues a payload with one script or transaction as a linearizable read. If it turns out to need the
+    /// log, it moves there together with the later reads of its client.
     pub fn read_element(&self, client: &Rc<dyn Client>, payload: Vec<u8>) {
         let mut inner = self.shared.inner.borrow_mut();
         if is_injected(Bug::ReadOnlyRequestIsStale)
@@ -781,6 +666,7 @@ impl Replica {
         {
             return;
         }
+
         inner.reads.element(client.clone(), payload);
         self.shared.wakeup.notify_one();
     }
@@ -839,7 +725,7 @@ impl Replica {
         inner.dispatcher.lags_behind_messages(inner.keyspace.index())
     }
 
-    /// Like `with_keyspace`, but on the executor, for an `f` that may be slow.
+    /// Calls `f`, which may be slow, with the locally applied state on the executor.
     pub async fn with_keyspace_on_executor<R: 'static>(&self, f: impl FnOnce(&Keyspace) -> R + 'static) -> R {
         let this = self.clone();
         self.on_executor(move || this.with_keyspace(f)).await
@@ -857,7 +743,7 @@ impl Replica {
         self.shared.inner.borrow_mut().keyspace.exclusive().open_view(past_ms)
     }
 
-    /// See [`Keyspace::relocate_slice`].
+    /// Runs one step of [`Keyspace::relocate_slice`] under the keyspace lock.
     pub async fn relocate_slice(&self, mover: &mut quorate_keyspace::Mover, work: usize) -> bool {
         let _lock = self.lock_keyspace().await;
         self.shared.inner.borrow_mut().keyspace.exclusive().relocate_slice(mover, work)
@@ -912,12 +798,6 @@ impl Replica {
         self.shared.consensus.env.random.next_u64()
     }
 
-    /// The counters since startup.
-    #[must_use]
-    pub fn stats(&self) -> Stats {
-        self.shared.inner.borrow().stats + Stats { reads: self.shared.read_now.get(), ..Stats::default() }
-    }
-
     /// Whether the next startup would be slow without a newer snapshot.
     #[must_use]
     pub fn starts_slowly(&self) -> bool {
@@ -925,41 +805,11 @@ impl Replica {
         self.shared.inner.borrow().growth.is_replay_slow() && !self.consensus().discards().is_holding()
     }
 
-    /// How long a restart would take to replay the log after the last snapshot.
-    #[must_use]
-    pub fn replay_time(&self) -> Duration {
-        self.shared.inner.borrow().growth.unsaved.time
-    }
-
-    /// The latest applied timestamp from before this node started, in Unix milliseconds, or 0 if there is
-    /// none.
-    #[must_use]
-    pub fn time_before_start(&self) -> u64 {
-        self.shared.inner.borrow().time_before_start
-    }
-
-    /// The latencies of this node's writes and reads, from arrival to reply.
-    #[must_use]
-    pub fn latencies(&self) -> (Histogram, Histogram) {
-        self.shared.inner.borrow().latencies.clone()
-    }
-
-    /// On the leader: the follower that holds back log compaction, and the bytes of log kept for it.
-    #[must_use]
-    pub fn log_kept(&self) -> Option<(NodeId, u64)> {
-        self.shared.inner.borrow().log_kept
-    }
-
-    /// The size of the pending writes, in bytes.
-    #[must_use]
-    pub fn pending_bytes(&self) -> usize {
-        self.shared.inner.borrow().outbox.bytes()
-    }
-
     /// Waits until this node has applied everything that was committed before the call.
     pub async fn catch_up(&self) {
         let applied = || self.shared.inner.borrow().keyspace.index().min(self.shared.metadata_index.get());
         let timeline = || self.shared.consensus.identity.bus_cluster();
+
         loop {
             let leader = self.shared.inner.borrow().target.leader;
             let asked_on = timeline();
@@ -999,51 +849,6 @@ impl Replica {
         }
         fits
     }
-
-    /// When this node last finished a snapshot, or else when it started, in Unix milliseconds.
-    #[must_use]
-    pub fn last_snapshot_ms(&self) -> u64 {
-        self.shared.inner.borrow().last_snapshot_ms
-    }
-
-    /// How long the last snapshot since the start of this node has taken.
-    #[must_use]
-    pub fn last_snapshot_duration(&self) -> Option<Duration> {
-        self.shared.inner.borrow().snapshot_times.last
-    }
-
-    /// How long the snapshot in progress has taken so far.
-    #[must_use]
-    pub fn current_snapshot_duration(&self) -> Option<Duration> {
-        let began = self.shared.inner.borrow().snapshot_times.began;
-        began.filter(|_| self.snapshots_in_progress() > 0).map(|began| began.elapsed())
-    }
-
-    /// The size of the last snapshot.
-    #[must_use]
-    pub fn snapshot_bytes(&self) -> u64 {
-        self.shared.inner.borrow().growth.last_snapshot_bytes
-    }
-
-    /// The number of writes that have changed data since this node's last snapshot.
-    #[must_use]
-    pub fn changes_since_snapshot(&self) -> u64 {
-        let inner = self.shared.inner.borrow();
-        inner.keyspace.version().saturating_sub(inner.saved_version)
-    }
-
-    /// Whether a snapshot scan is running. False during the final fsync.
-    #[must_use]
-    pub fn is_snapshotting(&self) -> bool {
-        self.shared.inner.borrow().snapshot_in_progress.is_some()
-    }
-
-    /// The number of snapshots that are being written or fsynced.
-    #[must_use]
-    pub fn snapshots_in_progress(&self) -> u64 {
-        let inner = self.shared.inner.borrow();
-        u64::from(inner.snapshot_in_progress.is_some()) + inner.syncing
-    }
 }
 
 /// Capacity reserved in the outbox for a command that is being copied.
@@ -1064,40 +869,5 @@ impl Drop for Reserved<'_> {
         if self.bytes > 0 {
             self.shared.inner.borrow_mut().outbox.release_large(self.bytes);
         }
-    }
-}
-
-/// The client of an internal command. It buffers the reply.
-#[derive(Default)]
-struct InternalClient {
-    user: u64,
-    reply: RefCell<Vec<u8>>,
-    done: Notify,
-}
-
-impl InternalClient {
-    async fn wait_for_reply(self: Rc<Self>) -> Vec<u8> {
-        self.done.notified().await;
-        self.reply.take()
-    }
-}
-
-impl Client for InternalClient {
-    fn reply_format(&self) -> Option<ReplyFormat> {
-        Some(ReplyFormat::PLAIN)
-    }
-
-    fn write(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
-        run(&mut Reply::new(&mut self.reply.borrow_mut(), Protocol::Resp2));
-    }
-
-    fn done(&self, _index: u64) {
-        self.done.notify_one();
-    }
-
-    fn postpone(&self) {}
-
-    fn user(&self) -> u64 {
-        self.user
     }
 }

@@ -60,13 +60,18 @@ pub(crate) struct ReadBatch {
     pub(crate) request: u64,
 }
 
+/// How far a batch is from its execution.
 #[derive(Clone, Copy, PartialEq)]
 enum State {
+    /// It needs a read index. Only in this state may reads join it: an index that was requested before a read
+    /// arrived may lack a write that was acknowledged before that read (R4).
     Open,
     /// Request a new read index once an entry after this index is applied.
     After(u64),
+    /// It waits for the response to the request with this ID.
     Requested(u64),
-    Ready(u64, u64),
+    /// It may execute once `index` is applied. `now_ms` is the leader's time.
+    Ready { index: u64, now_ms: u64 },
 }
 
 impl ReadBatch {
@@ -87,27 +92,112 @@ impl ReadBatch {
         }
     }
 
+    /// The encoded commands that have not been executed.
+    #[inline]
+    pub(crate) fn pending_lines(&self) -> &[u8] {
+        &self.lines[self.done..]
+    }
+
+    /// Whether the batch needs a read index now.
     fn is_due(&self, applied: u64) -> bool {
         match self.state {
             State::Open => true,
             State::After(index) => applied > index,
-            State::Requested(_) | State::Ready(..) => false,
+            State::Requested(_) | State::Ready { .. } => false,
+        }
+    }
+
+    fn is_requested(&self) -> bool {
+        matches!(self.state, State::Requested(_))
+    }
+
+    /// The leader's time, if the batch has a read index and that is applied.
+    fn ready_at(&self, applied: u64) -> Option<u64> {
+        match self.state {
+            State::Ready { index, now_ms } if index <= applied => Some(now_ms),
+            _ => None,
         }
     }
 
     /// Takes the next request ID from `counter`.
     fn start_request(&mut self, counter: &mut u64) -> u64 {
+        debug_assert!(
+            matches!(self.state, State::Open | State::After(_)),
+            "a batch has one read index request at a time"
+        );
         *counter += 1;
-        (self.state, self.request, self.asked) = (State::Requested(*counter), *counter, Some(Instant::now()));
+        self.state = State::Requested(*counter);
+        self.request = *counter;
+        self.asked = Some(Instant::now());
         *counter
+    }
+
+    /// The clients that must move to the log: those with a read that matches `is_turned_away`, and the client
+    /// of a script or a transaction at the front.
+    fn clients_to_reroute(&self, is_turned_away: impl Fn(&[&[u8]]) -> bool) -> BTreeSet<u64> {
+        let mut clients = BTreeSet::new();
+        if let Some(Read::Element(client, _)) = self.items.front() {
+            clients.insert(client.id());
+        }
+
+        let mut lines = self.pending_lines();
+        for item in &self.items {
+            let Read::Command(client) = item else { continue };
+            let (_, args, rest) = command_buffer::take(lines);
+            if client.id() != 0 && is_turned_away(&args) {
+                clients.insert(client.id());
+            }
+            lines = rest;
+        }
+        clients
+    }
+
+    /// Moves the items of `clients` to `pipelines`, and keeps the others in order. Reads without a client ID
+    /// belong to no pipeline, so each of them moves if it matches `is_turned_away`.
+    fn move_rerouted(
+        &mut self,
+        clients: &BTreeSet<u64>,
+        is_turned_away: impl Fn(&[&[u8]]) -> bool,
+        pipelines: &mut PipelinesByClient,
+    ) {
+        let old_lines = std::mem::take(&mut self.lines);
+        let mut lines = &old_lines[std::mem::take(&mut self.done)..];
+
+        for item in std::mem::take(&mut self.items) {
+            match item {
+                Read::Command(client) => {
+                    let (db, args, rest) = command_buffer::take(lines);
+                    lines = rest;
+                    if clients.contains(&client.id()) || (client.id() == 0 && is_turned_away(&args)) {
+                        self.commands -= 1;
+                        pipelines.read(client, db, &args);
+                    } else {
+                        command_buffer::put(&mut self.lines, db, &args);
+                        self.items.push_back(Read::Command(client));
+                    }
+                }
+                Read::Element(client, payload) if clients.contains(&client.id()) => {
+                    self.commands -= 1;
+                    pipelines.write(client, &only_element(&payload), Vec::new());
+                }
+                Read::Local(client, callback) if clients.contains(&client) => {
+                    pipelines.local(client, callback)
+                }
+                item => self.items.push_back(item),
+            }
+        }
+        debug_assert!(lines.is_empty(), "each encoded read has an item");
     }
 }
 
 /// The queue of reads that wait for a read index.
 #[derive(Default)]
 pub(crate) struct ReadQueue {
+    /// The batches, oldest first. Only the oldest may execute, so that a connection's reads stay in order
+    /// (R1).
     batches: VecDeque<ReadBatch>,
-    next: u64,
+    /// The ID of the latest request.
+    last_request: u64,
     freshness: Arc<ReadFreshness>,
 }
 
@@ -126,12 +216,13 @@ impl ReadQueue {
         }
     }
 
-    /// Completes such a read if it is ready. It needs no executor, whose watchdog can therefore sleep.
+    /// Completes the read of [`Self::probe_if_idle`] if it is ready. It needs no executor, whose watchdog can
+    /// therefore sleep.
     pub(crate) fn finish_probe(&mut self, applied: u64) {
-        if self.batches.front().is_some_and(|chunk| chunk.is_probe)
-            && let Some((chunk, _)) = self.take_ready(applied)
+        if self.batches.front().is_some_and(|batch| batch.is_probe)
+            && let Some((batch, _)) = self.take_ready(applied)
         {
-            self.done(&chunk);
+            self.done(&batch);
         }
     }
 
@@ -143,97 +234,68 @@ impl ReadQueue {
         first: &mut ReadBatch,
         is_turned_away: impl Fn(&[&[u8]]) -> bool,
     ) -> PipelinesByClient {
-        let (mut lines, mut clients, mut runs) =
-            (&first.lines[first.done..], BTreeSet::new(), PipelinesByClient::default());
-        if let Some(Read::Element(client, _)) = first.items.front() {
-            clients.insert(client.id());
+        let clients = first.clients_to_reroute(&is_turned_away);
+
+        // A read that stayed in a later batch could overtake the rerouted reads of its connection (R40).
+        let mut pipelines = PipelinesByClient::default();
+        for batch in std::iter::once(first).chain(&mut self.batches) {
+            batch.move_rerouted(&clients, &is_turned_away, &mut pipelines);
         }
-        for item in &first.items {
-            let Read::Command(client) = item else { continue };
-            let (_, args, rest) = command_buffer::take(lines);
-            if client.id() != 0 && is_turned_away(&args) {
-                clients.insert(client.id());
-            }
-            lines = rest;
-        }
-        for chunk in std::iter::once(first).chain(&mut self.batches) {
-            let old = std::mem::take(&mut chunk.lines);
-            let mut lines = &old[std::mem::take(&mut chunk.done)..];
-            for item in std::mem::take(&mut chunk.items) {
-                if let Read::Command(client) = &item {
-                    let (db, args, rest) = command_buffer::take(lines);
-                    lines = rest;
-                    if clients.contains(&client.id()) || client.id() == 0 && is_turned_away(&args) {
-                        chunk.commands -= 1;
-                        runs.read(client.clone(), db, &args);
-                        continue;
-                    }
-                    command_buffer::put(&mut chunk.lines, db, &args);
-                }
-                match item {
-                    Read::Local(client, f) if clients.contains(&client) => runs.local(client, f),
-                    Read::Element(client, payload) if clients.contains(&client.id()) => {
-                        chunk.commands -= 1;
-                        runs.write(client, &only_element(&payload), Vec::new());
-                    }
-                    item => chunk.items.push_back(item),
-                }
-            }
-        }
-        runs
+        pipelines
     }
 
     /// Records that a batch has been executed.
-    pub(crate) fn done(&self, chunk: &ReadBatch) {
-        if let Some(asked) = chunk.asked {
+    pub(crate) fn done(&self, batch: &ReadBatch) {
+        if let Some(asked) = batch.asked {
             self.freshness.record(asked);
         }
     }
 
+    /// The batch that a new read joins.
     fn open_batch(&mut self) -> &mut ReadBatch {
-        if self.batches.back().is_none_or(|c| c.state != State::Open) {
+        if self.batches.back().is_none_or(|batch| batch.state != State::Open) {
             self.batches.push_back(ReadBatch::new());
         }
-        let chunk = self.batches.back_mut().expect("just made");
-        chunk.is_probe = false;
-        chunk
+        let batch = self.batches.back_mut().expect("just made");
+        batch.is_probe = false;
+        batch
     }
 
     /// Adds a read.
     pub(crate) fn command(&mut self, client: Rc<dyn Client>, db: usize, args: &[&[u8]]) {
-        let chunk = self.open_batch();
-        command_buffer::put(&mut chunk.lines, db, args);
-        chunk.items.push_back(Read::Command(client));
-        chunk.commands += 1;
+        let batch = self.open_batch();
+        command_buffer::put(&mut batch.lines, db, args);
+        batch.items.push_back(Read::Command(client));
+        batch.commands += 1;
     }
 
     /// Adds a script or a transaction.
     pub(crate) fn element(&mut self, client: Rc<dyn Client>, payload: Vec<u8>) {
-        let chunk = self.open_batch();
-        chunk.payload_bytes += payload.len();
-        chunk.items.push_back(Read::Element(client, payload));
-        chunk.commands += 1;
+        let batch = self.open_batch();
+        batch.payload_bytes += payload.len();
+        batch.items.push_back(Read::Element(client, payload));
+        batch.commands += 1;
     }
 
     /// Gives the batches that need a read index the applied one, which this node has granted to itself.
     pub(crate) fn grant(&mut self, ReadIndex { index, now_ms }: ReadIndex) {
-        for chunk in self.batches.iter_mut().filter(|chunk| chunk.is_due(index)) {
-            chunk.start_request(&mut self.next);
-            chunk.state = State::Ready(index, now_ms);
+        for batch in self.batches.iter_mut().filter(|batch| batch.is_due(index)) {
+            batch.start_request(&mut self.last_request);
+            batch.state = State::Ready { index, now_ms };
             self.freshness.on_granted();
         }
     }
 
     /// Whether a batch needs a read index.
     pub(crate) fn has_due(&self, applied: u64) -> bool {
-        self.batches.iter().any(|chunk| chunk.is_due(applied))
+        self.batches.iter().any(|batch| batch.is_due(applied))
     }
 
     /// Adds `count` reads that another thread executes once `f` is called.
     pub(crate) fn elsewhere(&mut self, count: u64, f: OnReadIndex) {
-        let chunk = self.open_batch();
-        chunk.items.push_back(Read::Elsewhere(count, f));
-        chunk.commands += count;
+        let batch = self.open_batch();
+        batch.items.push_back(Read::Elsewhere(count, f));
+        batch.commands += count;
     }
 
     /// Adds a callback at the current position.
@@ -244,105 +306,116 @@ impl ReadQueue {
     /// Starts a read index request if a batch needs one, and returns the request's ID. `applied` is the
     /// applied index.
     pub(crate) fn start_request(&mut self, applied: u64) -> Option<u64> {
-        if self.batches.iter().filter(|c| matches!(c.state, State::Requested(_))).count() >= IN_FLIGHT_MAX {
+        let in_flight = self.batches.iter().filter(|batch| batch.is_requested()).count();
+        if in_flight >= IN_FLIGHT_MAX {
             return None;
         }
-        let chunk = self.batches.iter_mut().find(|chunk| chunk.is_due(applied))?;
+
+        let batch = self.batches.iter_mut().find(|batch| batch.is_due(applied))?;
         self.freshness.on_request();
-        Some(chunk.start_request(&mut self.next))
+        Some(batch.start_request(&mut self.last_request))
     }
 
-    /// Like [`Self::start_request`], but only for the oldest batch.
+    /// Starts a request for the oldest batch, if that needs a read index. Returns the request's ID and the
+    /// batch.
     pub(crate) fn start_oldest(&mut self, applied: u64) -> Option<(u64, &ReadBatch)> {
-        let chunk = self.batches.front_mut().filter(|chunk| chunk.is_due(applied))?;
+        let batch = self.batches.front_mut().filter(|batch| batch.is_due(applied))?;
         self.freshness.on_request();
-        Some((chunk.start_request(&mut self.next), chunk))
+        Some((batch.start_request(&mut self.last_request), batch))
     }
 
     /// Whether a batch waits for the response to this request.
     pub(crate) fn is_awaited(&self, number: u64) -> bool {
-        self.batches.iter().any(|chunk| chunk.state == State::Requested(number))
+        self.batches.iter().any(|batch| batch.state == State::Requested(number))
     }
 
     /// Handles the response to a request. With `None` the request is retried. Responses to cancelled requests
     /// are ignored.
     pub(crate) fn on_response(&mut self, number: u64, answer: Option<ReadIndex>) {
-        if let Some(chunk) = self.batches.iter_mut().find(|c| c.state == State::Requested(number)) {
-            if answer.is_some() {
+        let state = State::Requested(number);
+        let Some(batch) = self.batches.iter_mut().find(|batch| batch.state == state) else { return };
+
+        match answer {
+            Some(ReadIndex { index, now_ms }) => {
                 self.freshness.on_granted();
+                batch.state = State::Ready { index, now_ms };
             }
-            chunk.state = answer.map_or(State::Open, |a| State::Ready(a.index, a.now_ms));
+            None => batch.state = State::Open,
         }
     }
 
     /// Cancels all requests after a leader change, because the old leader will not respond.
     pub(crate) fn cancel_requests(&mut self) {
-        for chunk in &mut self.batches {
-            if matches!(chunk.state, State::Requested(_)) {
-                chunk.state = State::Open;
+        for batch in &mut self.batches {
+            if batch.is_requested() {
+                batch.state = State::Open;
             }
         }
     }
 
     /// Takes the oldest batch and the leader's time, if the batch's read index is applied.
     pub(crate) fn take_ready(&mut self, applied: u64) -> Option<(ReadBatch, u64)> {
-        match self.batches.front()?.state {
-            State::Ready(index, now_ms) if index <= applied => Some((self.batches.pop_front()?, now_ms)),
-            _ => None,
-        }
+        let now_ms = self.batches.front()?.ready_at(applied)?;
+        Some((self.batches.pop_front()?, now_ms))
     }
 
     /// Whether the read index of the oldest batch is applied.
     pub(crate) fn has_ready(&self, applied: u64) -> bool {
-        matches!(self.batches.front().map(|c| c.state), Some(State::Ready(index, _)) if index <= applied)
+        self.batches.front().is_some_and(|batch| batch.ready_at(applied).is_some())
     }
 
     /// Makes the oldest batch wait for one more entry, if it is ready and has not done so before. Returns
     /// whether it waits. Its read index stays valid.
     pub(crate) fn yield_to_next_entry(&mut self, applied: u64) -> bool {
-        let Some(chunk) = self.batches.front_mut() else { return false };
-        match chunk.state {
-            State::Ready(index, now_ms) if index <= applied && !chunk.has_yielded => {
-                chunk.has_yielded = true;
-                chunk.state = State::Ready(applied + 1, now_ms);
-                true
-            }
-            _ => false,
+        let Some(batch) = self.batches.front_mut() else { return false };
+        let Some(now_ms) = batch.ready_at(applied) else { return false };
+        if batch.has_yielded {
+            return false;
         }
+
+        batch.has_yielded = true;
+        batch.state = State::Ready { index: applied + 1, now_ms };
+        true
     }
 
     /// Puts back a partly executed batch for the next event loop iteration. Its read index is already
     /// applied.
-    pub(crate) fn resume_later(&mut self, mut chunk: ReadBatch, now_ms: u64) {
-        chunk.state = State::Ready(0, now_ms);
-        self.batches.push_front(chunk);
+    pub(crate) fn resume_later(&mut self, mut batch: ReadBatch, now_ms: u64) {
+        debug_assert!(
+            matches!(batch.state, State::Ready { .. }),
+            "only a batch with a read index executes (R4)"
+        );
+        batch.state = State::Ready { index: 0, now_ms };
+        self.batches.push_front(batch);
     }
 
     /// The size of the queued commands, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.batches.iter().map(|c| c.lines.len() + c.payload_bytes).sum()
+        self.batches.iter().map(|batch| batch.lines.len() + batch.payload_bytes).sum()
     }
 
     /// Puts back a batch that could not be executed yet. It keeps its position and gets a new read index,
     /// because the old response may have come from a leader whose clock was ahead. The request waits until an
     /// entry after `applied` is applied; before that the response would be the same, and retrying would be a
     /// busy loop.
-    pub(crate) fn retry_after(&mut self, mut chunk: ReadBatch, applied: u64) {
-        chunk.state = State::After(applied);
-        self.batches.push_front(chunk);
+    pub(crate) fn retry_after(&mut self, mut batch: ReadBatch, applied: u64) {
+        batch.state = State::After(applied);
+        self.batches.push_front(batch);
     }
 
     /// Extends all timeouts by `time`, for which the node was stalled.
     pub(crate) fn extend_timeouts(&mut self, time: Duration) {
         let now = Instant::now();
-        self.batches.iter_mut().for_each(|c| c.since = (c.since + time).min(now));
+        for batch in &mut self.batches {
+            batch.since = (batch.since + time).min(now);
+        }
     }
 
     /// Removes the reads that have waited longer than `limit`.
     pub(crate) fn expire(&mut self, limit: Duration) -> Vec<ReadBatch> {
         let mut lost = Vec::new();
-        while self.batches.front().is_some_and(|c| c.since.elapsed() > limit) {
-            lost.extend(self.batches.pop_front());
+        while let Some(batch) = self.batches.pop_front_if(|batch| batch.since.elapsed() > limit) {
+            lost.push(batch);
         }
         lost
     }
@@ -362,8 +435,8 @@ mod tests {
         let mut reads = ReadQueue::default();
         reads.local(0, Box::new(|_, _| ()));
         answered(&mut reads, 5);
-        let (chunk, _) = reads.take_ready(5).expect("entry 5 is applied");
-        reads.retry_after(chunk, 5);
+        let (batch, _) = reads.take_ready(5).expect("entry 5 is applied");
+        reads.retry_after(batch, 5);
         assert_eq!(reads.start_request(5), None);
         assert!(reads.start_request(6).is_some());
     }
@@ -376,12 +449,12 @@ mod tests {
         reads.local(0, Box::new(|_, _| ()));
         answered(&mut reads, 6);
         assert!(!reads.has_ready(4));
-        let (mut chunk, now_ms) = reads.take_ready(5).expect("entry 5 is applied");
-        chunk.lines = vec![0; 10];
-        reads.resume_later(chunk, now_ms);
+        let (mut batch, now_ms) = reads.take_ready(5).expect("entry 5 is applied");
+        batch.lines = vec![0; 10];
+        reads.resume_later(batch, now_ms);
         assert_eq!((reads.has_ready(5), reads.bytes()), (true, 10));
-        let (chunk, now_ms) = reads.take_ready(5).expect("it was put back");
-        assert_eq!((chunk.lines.len(), now_ms), (10, 7));
+        let (batch, now_ms) = reads.take_ready(5).expect("it was put back");
+        assert_eq!((batch.lines.len(), now_ms), (10, 7));
         assert!(!reads.has_ready(5), "the next batch needs entry 6");
     }
 

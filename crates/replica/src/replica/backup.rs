@@ -55,15 +55,29 @@ impl super::Replica {
 
 /// A base backup that a running node streams out.
 pub struct Backup {
+    /// The header of a bundle. Empty for one shard.
     head: Bytes,
-    shards: Vec<(PinnedSnapshot, Bytes)>,
+    shards: Vec<ShardBackup>,
+}
+
+/// One shard's part of a backup.
+struct ShardBackup {
+    snapshot: PinnedSnapshot,
+    /// The entries after the snapshot.
+    tail: Bytes,
+}
+
+/// The next bytes of `bytes` from `offset`.
+fn chunk_at(bytes: &Bytes, offset: u64) -> Bytes {
+    let start = offset as usize;
+    bytes.slice(start..bytes.len().min(start + READ_BYTES))
 }
 
 impl Backup {
     /// The backup of a cluster with one shard.
     #[must_use]
     pub fn of_one(snapshot: PinnedSnapshot) -> Self {
-        Self { head: Bytes::new(), shards: vec![(snapshot, Bytes::new())] }
+        Self { head: Bytes::new(), shards: vec![ShardBackup { snapshot, tail: Bytes::new() }] }
     }
 
     /// The backup of a cluster with several shards: a snapshot and the entries after it for each.
@@ -72,53 +86,62 @@ impl Backup {
     /// reach at least its commit index when the last horizon was committed.
     #[must_use]
     pub fn of_several(shards: Vec<(PinnedSnapshot, Vec<u8>)>, horizons: &[u64]) -> Self {
-        let row = |((snapshot, tail), horizon): (&(PinnedSnapshot, Vec<u8>), &u64)| bundle::ShardHeader {
-            horizon: *horizon,
-            last: (snapshot.index(), snapshot.term()),
-            snapshot_bytes: snapshot.bytes,
-            tail_bytes: tail.len() as u64,
-        };
-        let head = bundle::encode_header(&shards.iter().zip(horizons).map(row).collect::<Vec<_>>()).into();
-        Self { head, shards: shards.into_iter().map(|(snapshot, tail)| (snapshot, tail.into())).collect() }
+        let shards: Vec<_> =
+            shards.into_iter().map(|(snapshot, tail)| ShardBackup { snapshot, tail: tail.into() }).collect();
+
+        let mut rows = Vec::new();
+        for (ShardBackup { snapshot, tail }, horizon) in shards.iter().zip(horizons) {
+            rows.push(bundle::ShardHeader {
+                horizon: *horizon,
+                last: (snapshot.index(), snapshot.term()),
+                snapshot_bytes: snapshot.bytes,
+                tail_bytes: tail.len() as u64,
+            });
+        }
+        Self { head: bundle::encode_header(&rows).into(), shards }
     }
 
     /// The last index in the snapshot of shard 0.
     #[must_use]
     pub fn index(&self) -> u64 {
-        self.shards[0].0.index()
+        self.shards[0].snapshot.index()
     }
 
     /// The term of the snapshot's last entry.
     #[must_use]
     pub fn term(&self) -> u64 {
-        self.shards[0].0.term()
+        self.shards[0].snapshot.term()
     }
 
     /// The total size.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        let shards = self.shards.iter().map(|(snapshot, tail)| snapshot.bytes + tail.len() as u64);
+        let shards = self.shards.iter().map(|shard| shard.snapshot.bytes + shard.tail.len() as u64);
         self.head.len() as u64 + shards.sum::<u64>()
     }
 
     /// Reads the next bytes from `offset`. Returns no bytes at the end.
     pub async fn read(&self, offset: u64) -> io::Result<Bytes> {
         // The snapshots of later shards wait for their turn.
-        for (snapshot, _) in &self.shards {
-            if let Source::Local { pin, .. } = &snapshot.source {
+        for shard in &self.shards {
+            if let Source::Local { pin, .. } = &shard.snapshot.source {
                 pin.note_read();
             }
         }
 
-        let some =
-            |bytes: &Bytes, at: u64| Ok(bytes.slice(at as usize..bytes.len().min(at as usize + READ_BYTES)));
-        let Some(mut at) = offset.checked_sub(self.head.len() as u64) else {
-            return some(&self.head, offset);
+        // The stream is the header, and then each shard's snapshot and tail.
+        let Some(mut in_shard) = offset.checked_sub(self.head.len() as u64) else {
+            return Ok(chunk_at(&self.head, offset));
         };
-        for (snapshot, tail) in &self.shards {
-            let Some(in_tail) = at.checked_sub(snapshot.bytes) else { return snapshot.read(at).await };
-            let Some(behind) = in_tail.checked_sub(tail.len() as u64) else { return some(tail, in_tail) };
-            at = behind;
+        for ShardBackup { snapshot, tail } in &self.shards {
+            if in_shard < snapshot.bytes {
+                return snapshot.read(in_shard).await;
+            }
+            let in_tail = in_shard - snapshot.bytes;
+            if in_tail < tail.len() as u64 {
+                return Ok(chunk_at(tail, in_tail));
+            }
+            in_shard = in_tail - tail.len() as u64;
         }
         Ok(Bytes::new())
     }
@@ -148,13 +171,15 @@ impl PinnedSnapshot {
     /// The last index in the snapshot.
     #[must_use]
     pub fn index(&self) -> u64 {
-        self.last.0
+        let (index, _) = self.last;
+        index
     }
 
     /// The term of the snapshot's last entry.
     #[must_use]
     pub fn term(&self) -> u64 {
-        self.last.1
+        let (_, term) = self.last;
+        term
     }
 
     /// Returns a function that reads the next chunk of the state, or `None` at the end. Each call may read a

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::{Instant, clock, timeout};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::COMPARE_CONTENTS;
 
 use super::Replica;
@@ -57,20 +57,24 @@ enum Finding {
 }
 
 impl Finding {
+    /// Judges the digest of node `me` by the `digests` of all replicas that have one, including its own.
+    ///
     /// `copies` count towards no majority, because a diverged replica and its copy would outvote the correct
     /// one.
     fn of(me: NodeId, voters: &[NodeId], digests: &[(NodeId, u128)], copies: &[NodeId]) -> Self {
-        let Some((_, own)) = digests.iter().find(|(id, _)| *id == me && digests.len() > 1) else {
+        let Some((_, own)) = digests.iter().find(|(id, _)| *id == me) else { return Self::Incomplete };
+        if digests.len() == 1 {
             return Self::Incomplete;
-        };
+        }
+
+        let independent = digests.iter().copied().filter(|(id, _)| !copies.contains(id));
         // A single voter is no more credible than its learner.
-        match majority(voters, digests.iter().copied().filter(|(id, _)| !copies.contains(id)))
-            .filter(|(_, ids)| ids.len() > 1)
-        {
-            Some((digest, ids)) if digest != *own => Self::Outvoted(ids),
+        let decided = majority(voters, independent).filter(|(_, ids)| ids.len() > 1);
+        match decided {
+            Some((digest, _)) if digest == *own => Self::Confirmed,
+            Some((_, ids)) => Self::Outvoted(ids),
             None if digests.iter().any(|(_, digest)| digest != own) => Self::Disputed,
             None => Self::Equal,
-            _ => Self::Confirmed,
         }
     }
 }
@@ -80,6 +84,7 @@ struct Survey {
     finding: Finding,
     /// The states of the other replicas.
     states: Vec<ContentState>,
+    /// Another replica has announced that it stops for a repair.
     is_other_restarting: bool,
 }
 
@@ -87,8 +92,12 @@ impl Replica {
     /// Takes part in the comparisons of this shard, and starts them while it leads. Runs until the node
     /// stops.
     pub async fn compare_contents(self, pace: impl Fn() -> ComparisonPace) {
-        let (on_begun, started) = (self.shared.inner.borrow().digests.on_begun.clone(), Instant::now());
-        let (mut last, mut scan_time) = (started, Duration::ZERO);
+        let on_begun = self.shared.inner.borrow().digests.on_begun.clone();
+        let started = Instant::now();
+        // When the last comparison ended or was proposed, and how long its scan took.
+        let mut last = started;
+        let mut scan_time = Duration::ZERO;
+
         loop {
             let begun = self.shared.inner.borrow_mut().digests.begun.take();
             if let Some(point) = begun {
@@ -99,6 +108,7 @@ impl Replica {
                 last = Instant::now();
                 continue;
             }
+
             let interval = pace().interval;
             if self.is_non_hosting() || self.other_replicas().is_empty() {
                 self.set_diverged(false);
@@ -110,10 +120,12 @@ impl Replica {
                 drop(self.write_internal(&COMPARE_CONTENTS));
                 last = Instant::now();
             }
+
             let _idle = timeout(IDLE_INTERVAL, on_begun.notified()).await;
         }
     }
 
+    /// Whether this node leads, and it and at least one other replica run a release that compares.
     fn may_start(&self) -> bool {
         let identity = self.consensus().identity();
         self.leads()
@@ -122,8 +134,10 @@ impl Replica {
             && self.other_replicas().iter().any(|id| identity.max_level_of(*id) >= COMPARES_SINCE_LEVEL)
     }
 
+    /// The other members that have the data of this shard.
     fn other_replicas(&self) -> Vec<NodeId> {
-        let (view, me) = (self.consensus().view(), self.consensus().identity().node_id());
+        let view = self.consensus().view();
+        let me = self.consensus().identity().node_id();
         view.members.keys().copied().filter(|id| *id != me && !view.is_witness(*id)).collect()
     }
 
@@ -132,8 +146,8 @@ impl Replica {
     async fn scan(&self, point: LogPoint, pace: &impl Fn() -> ComparisonPace) {
         let mut bytes = SLICE_BYTES;
         loop {
-            let next =
-                Instant::now() + Duration::from_secs_f64(SLICE_BYTES as f64 / pace().rate.max(1) as f64);
+            let slice_time = Duration::from_secs_f64(SLICE_BYTES as f64 / pace().rate.max(1) as f64);
+            let next = Instant::now() + slice_time;
             let has_backlog = {
                 let _lock = self.lock_keyspace().await;
                 let mut inner = self.shared.inner.borrow_mut();
@@ -143,6 +157,7 @@ impl Replica {
                 }
                 inner.keyspace.content_digest_backlog().is_some()
             };
+
             bytes = if has_backlog { SLICE_BYTES_MAX.min(2 * bytes) } else { SLICE_BYTES };
             tokio::task::yield_now().await;
             if !has_backlog {
@@ -153,99 +168,139 @@ impl Replica {
 
     /// Waits for the digests of the other replicas, and acts on them. `started` is when this replica started.
     async fn conclude(&self, point: LogPoint, started: Instant) {
-        let began = Instant::now();
-        let finding = loop {
-            let Survey { finding, states, .. } = self.survey(point).await;
-            let expects_more = states.contains(&ContentState::Scanning)
-                || states.contains(&ContentState::Unknown) && began.elapsed() < START_TIMEOUT;
-            let is_superseded = self.shared.inner.borrow().digests.begun.is_some();
-            if !expects_more || is_superseded || matches!(finding, Finding::Outvoted(_)) {
-                break finding;
-            }
-            clock::sleep(POLL_INTERVAL).await;
-        };
-        let (shard, integrity) = (self.consensus().shard(), self.consensus().identity().integrity());
+        let finding = self.wait_for_finding(point).await;
+
+        let integrity = self.consensus().identity().integrity();
         if finding == Finding::Incomplete {
             return integrity.update_comparisons(|comparisons| comparisons.incomplete += 1);
         }
         integrity.update_comparisons(|comparisons| comparisons.completed += 1);
         let is_new = self.set_diverged(!matches!(finding, Finding::Equal | Finding::Confirmed));
+
         let repaired = match finding {
             Finding::Incomplete | Finding::Equal => return,
             Finding::Confirmed => return self.consensus().snapshots.confirm_copy(point.index),
             Finding::Disputed => {
                 Err("no majority of the voters agrees on the contents, not counting recent copies")
             }
-            Finding::Outvoted(_) if is_injected(Bug::DivergedReplicaServes) => return,
-            Finding::Outvoted(_) if integrity.was_replaced(shard) && started.elapsed() < REPAIR_INTERVAL => {
-                Err("it was already replaced less than an hour ago")
-            }
-            Finding::Outvoted(sources) => self.repair(point, sources[0]).await,
+            Finding::Outvoted(sources) => self.repair_unless_recent(point, sources[0], started).await,
         };
-        if let (Err(why), true) = (repaired, is_new) {
+
+        if is_new && let Err(why) = repaired {
             tracing::error!(
                 "the contents of shard {} at entry {} differ between replicas, and this replica is not \
                  replaced: {why}",
-                shard.number(),
+                self.consensus().shard().number(),
                 point.index
             );
         }
     }
 
-    /// Returns whether that is a change.
+    /// Asks the other replicas until this one is outvoted, no further digest is expected, or the next
+    /// comparison has begun.
+    async fn wait_for_finding(&self, point: LogPoint) -> Finding {
+        let began = Instant::now();
+        loop {
+            let Survey { finding, states, .. } = self.survey(point).await;
+            let expects_more = states.contains(&ContentState::Scanning)
+                || (states.contains(&ContentState::Unknown) && began.elapsed() < START_TIMEOUT);
+            let is_superseded = self.shared.inner.borrow().digests.begun.is_some();
+            if !expects_more || is_superseded || matches!(finding, Finding::Outvoted(_)) {
+                return finding;
+            }
+
+            clock::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Records whether this shard is reported as diverged. Returns whether that is a change.
     fn set_diverged(&self, is_diverged: bool) -> bool {
-        let (shard, integrity) = (self.consensus().shard().number(), self.consensus().identity().integrity());
-        integrity.update_comparisons(|all| {
+        let shard = self.consensus().shard().number();
+        self.consensus().identity().integrity().update_comparisons(|all| {
             if is_diverged { all.diverged.insert(shard) } else { all.diverged.remove(&shard) }
         })
     }
 
+    /// Asks all other replicas once for their digests at `point`, and judges this replica by them.
     async fn survey(&self, point: LogPoint) -> Survey {
-        let (consensus, others) = (self.consensus(), self.other_replicas());
+        let consensus = self.consensus();
+        let others = self.other_replicas();
         let answers = join_all(others.iter().map(|id| consensus.ask_for_contents(*id, point))).await;
-        let states = Vec::from_iter(
-            answers.iter().map(|answer| answer.map_or(ContentState::Unknown, |answer| answer.state)),
-        );
-        let (me, view) = (consensus.identity().node_id(), consensus.view());
-        let copies =
-            others.iter().zip(&answers).filter(|(_, answer)| answer.is_some_and(|answer| answer.is_copy));
-        let copies = Vec::from_iter(
-            copies.map(|(id, _)| *id).chain(consensus.snapshots.is_unconfirmed_copy().then_some(me)),
-        );
-        let all = others
-            .into_iter()
-            .zip(states.iter().copied())
-            .chain([(me, consensus.digests.contents_at(point))]);
-        let digests = Vec::from_iter(all.filter_map(|(id, state)| match state {
-            ContentState::Digest(digest) => Some((id, digest)),
-            ContentState::Unknown | ContentState::Scanning => None,
-        }));
+
+        let me = consensus.identity().node_id();
+        let view = consensus.view();
+        let mut states = Vec::new();
+        let mut copies = Vec::new();
+        let mut digests = Vec::new();
+        for (id, answer) in others.into_iter().zip(&answers) {
+            let state = answer.map_or(ContentState::Unknown, |answer| answer.state);
+            states.push(state);
+            if answer.is_some_and(|answer| answer.is_copy) {
+                copies.push(id);
+            }
+            if let ContentState::Digest(digest) = state {
+                digests.push((id, digest));
+            }
+        }
+
+        if consensus.snapshots.is_unconfirmed_copy() {
+            copies.push(me);
+        }
+        if let ContentState::Digest(digest) = consensus.digests.contents_at(point) {
+            digests.push((me, digest));
+        }
+
         // A joint configuration has no single majority.
         let voters = if view.joint { &[] } else { &view.voters[..] };
-        let is_other_restarting = answers.iter().flatten().any(|answer| answer.is_restarting);
         let has_agreed =
             |voter: &NodeId| view.is_witness(*voter) || digests.iter().any(|(id, _)| id == voter);
         let finding = match Finding::of(me, voters, &digests, &copies) {
             Finding::Equal if !view.joint && voters.iter().all(has_agreed) => Finding::Confirmed,
             finding => finding,
         };
+        debug_assert!(
+            !matches!(&finding, Finding::Outvoted(ids) if ids.len() < 2 || ids.contains(&me)),
+            "only two or more other voters outvote a replica (R205)"
+        );
+
+        let is_other_restarting = answers.iter().flatten().any(|answer| answer.is_restarting);
         Survey { finding, states, is_other_restarting }
+    }
+
+    /// Repairs this replica, unless the last repair was too recent. `started` is when this replica started.
+    async fn repair_unless_recent(
+        &self,
+        point: LogPoint,
+        successor: NodeId,
+        started: Instant,
+    ) -> Result<(), &'static str> {
+        inject!(DivergedReplicaServes => return Ok(()));
+
+        let was_replaced = self.consensus().identity().integrity().was_replaced(self.consensus().shard());
+        if was_replaced && started.elapsed() < REPAIR_INTERVAL {
+            return Err("it was already replaced less than an hour ago");
+        }
+        self.repair(point, successor).await
     }
 
     /// Saves the diverged state, and stops the node for its repair. The error says why the replica stays
     /// until the next comparison.
     async fn repair(&self, point: LogPoint, successor: NodeId) -> Result<(), &'static str> {
-        let (consensus, integrity) = (self.consensus(), self.consensus().identity().integrity());
+        let consensus = self.consensus();
+        let integrity = consensus.identity().integrity();
         if self.leads() {
             // A leader would send its snapshots to followers. If the transfer fails, the restart causes an
             // election.
             let _failed = consensus.transfer_leadership(successor).await;
         }
         self.save_state_at(point).await?;
+
         // Nodes that have diverged in different shards must not stop together. Each announces its restart
         // before it asks the others, so at most one proceeds.
         loop {
-            if !integrity.set_restarting(true) {
+            let was_restarting = integrity.set_restarting(true);
+            if !was_restarting {
+                // The majority must still respond, because the restarted node copies its snapshot (R205).
                 let obstacle = match self.survey(point).await {
                     Survey { is_other_restarting: true, .. } => None,
                     Survey { finding: Finding::Outvoted(sources), .. } => {
@@ -257,8 +312,12 @@ impl Replica {
                     _ => Some("the majority no longer responds"),
                 };
                 integrity.set_restarting(false);
-                obstacle.map_or(Ok(()), Err)?;
+                if let Some(why) = obstacle {
+                    return Err(why);
+                }
             }
+
+            // The random delay keeps two nodes from giving way to each other again.
             clock::sleep(POLL_INTERVAL + Duration::from_millis(self.seed() % 1000)).await;
         }
     }
@@ -274,6 +333,7 @@ impl Replica {
             }
             clock::sleep(POLL_INTERVAL).await;
         }
+
         let has_room = self.shared.inner.borrow().may_try_snapshot(self.consensus().local_disk().verdict());
         has_room.then_some(()).ok_or("the disk has no room for the majority's snapshot")
     }

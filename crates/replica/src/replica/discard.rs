@@ -22,10 +22,16 @@ use crate::raft::state_machine::{CommittedEntry, CommittedPayload};
 /// How often a replica that holds asks the other members.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The batch of an entry, and its seed.
-fn batch_of(entry: &CommittedEntry) -> Option<(&Bytes, u64)> {
-    let CommittedPayload::Batch(bytes) = &entry.payload else { return None };
-    Some((bytes, parse_header(bytes).ok()?.seed))
+/// The batch of an entry.
+struct SeededBatch<'a> {
+    payload: &'a Bytes,
+    /// It distinguishes this entry from one with the same index in another cluster.
+    seed: u64,
+}
+
+fn batch_of(entry: &CommittedEntry) -> Option<SeededBatch<'_>> {
+    let CommittedPayload::Batch(payload) = &entry.payload else { return None };
+    Some(SeededBatch { payload, seed: parse_header(payload).ok()?.seed })
 }
 
 impl Replica {
@@ -50,15 +56,17 @@ impl Replica {
 
     /// Decides whether this replica holds before an entry, and makes its promise.
     fn begin_hold(&self, entry: &CommittedEntry) -> io::Result<Option<Hold>> {
-        let (consensus, index) = (self.consensus(), entry.index);
-        let (discards, shard) = (consensus.discards(), consensus.shard().number());
+        let consensus = self.consensus();
+        let discards = consensus.discards();
+        let index = entry.index;
+
         let barrier = discards.barrier();
         if index.max(1) <= barrier {
             discards.set_hold(Some((index, EntryState::Pending)));
             return Ok(Some(Hold { barrier, ..Hold::default() }));
         }
 
-        let seed = batch_of(entry).map(|(_, seed)| seed);
+        let seed = batch_of(entry).map(|batch| batch.seed);
         let (mut hold, accepts_loss) = self.read_orders(index, seed);
         let Some(seed) = seed else { return Ok(None) };
         let has_promised = discards.promise().is_some_and(|it| (it.index, it.seed) == (index, seed));
@@ -69,7 +77,7 @@ impl Replica {
         // A promise shows that the entry was not applied when it was made, and has prevented that since.
         let was_applied = match has_promised {
             true => Some(false),
-            false => consensus.apply_progress().was_applied_earlier(shard, index),
+            false => consensus.apply_progress().was_applied_earlier(consensus.shard().number(), index),
         };
         if was_applied == Some(true) {
             tracing::warn!(
@@ -93,7 +101,8 @@ impl Replica {
     /// Combines the orders for the entry with this index and seed. Also returns whether one of them accepts a
     /// loss.
     fn read_orders(&self, index: u64, seed: Option<u64>) -> (Hold, bool) {
-        let (mut hold, mut accepts_loss) = (Hold::default(), false);
+        let mut hold = Hold::default();
+        let mut accepts_loss = false;
         for order in self.consensus().discards().orders.iter().filter(|order| order.id.index == index) {
             if !seed.is_some_and(|seed| order.id.belongs_to(seed)) {
                 tracing::warn!(
@@ -114,18 +123,18 @@ impl Replica {
         (hold, accepts_loss)
     }
 
+    /// Asks the other members about an entry until they agree with `hold`.
+    ///
+    /// # Errors
+    /// If another member has applied the entry. This node then restarts and copies that state.
     async fn wait_for_agreement(&self, index: u64, hold: &Hold) -> io::Result<()> {
-        let (consensus, name) = (self.consensus(), self.name_of(index));
+        let consensus = self.consensus();
+        let name = self.name_of(index);
         let asked = index.max(hold.barrier);
-        let members = BTreeMap::from_iter(
-            self.shared
-                .inner
-                .borrow()
-                .membership
-                .membership()
-                .nodes()
-                .map(|(id, member)| (*id, (**member).clone())),
-        );
+        let members: BTreeMap<_, _> = {
+            let inner = self.shared.inner.borrow();
+            inner.membership.membership().nodes().map(|(id, member)| (*id, (**member).clone())).collect()
+        };
 
         loop {
             match hold.next_step(&consensus.ask_about_entry(asked, &members).await) {
@@ -153,15 +162,20 @@ impl Replica {
     /// Applies an entry without the requests at `places`. Nothing depends on the result until its snapshot is
     /// durable.
     async fn discard(&self, entry: CommittedEntry, places: Vec<Place>) -> io::Result<()> {
-        let (consensus, index) = (self.consensus(), entry.index);
-        let (discards, shard) = (consensus.discards(), consensus.shard().number());
-        let (payload, seed) = batch_of(&entry).expect("only a batch has requests");
+        let consensus = self.consensus();
+        let discards = consensus.discards();
+        let shard = consensus.shard().number();
+        let index = entry.index;
+        let SeededBatch { payload, seed } = batch_of(&entry).expect("only a batch has requests");
         let ids =
             Vec::from_iter(places.iter().map(|place| RequestId::new(shard, index, *place, seed).to_string()));
         let ids = ids.join(", ");
+
         discards.store_promise(Some(Promise { index, seed, is_agreed: true }))?;
 
-        let (this, payload, discarded) = (self.clone(), payload.clone(), places.clone());
+        let this = self.clone();
+        let payload = payload.clone();
+        let discarded = places.clone();
         let apply = move || this.apply_without(entry, &payload, &discarded);
         let executor = self.shared.inner.borrow().options.executor.clone();
         let (lock, commands) = on_executor_locked(&*executor, self.lock_keyspace().await, apply).await;
@@ -233,19 +247,19 @@ impl Replica {
     /// Part of each sweep: purges the log up to the barrier, and saves the snapshot that a member waits for.
     pub(super) fn follow_up_discards(&self, inner: &Inner) {
         let consensus = self.consensus();
-        let (barrier, wanted) = (consensus.discards().barrier(), consensus.discards().wanted_snapshot());
+        let barrier = consensus.discards().barrier();
+        let wanted = consensus.discards().wanted_snapshot();
         if barrier.max(wanted) == 0 || inner.is_witness || inner.non_hosting.is_some() {
             return;
         }
 
         let purged = consensus.log.state(consensus.shard()).purged.map_or(0, |(index, _)| index);
         let needed = if purged < barrier { barrier.max(wanted) } else { wanted };
+        // openraft ignores a purge beyond its last snapshot.
         if needed > consensus.registered_snapshot() {
             let is_idle = inner.snapshot_in_progress.is_none() && inner.syncing == 0;
-            if is_idle
-                && needed <= inner.keyspace.index()
-                && inner.may_try_snapshot(consensus.local_disk().verdict())
-            {
+            let is_applied = needed <= inner.keyspace.index();
+            if is_idle && is_applied && inner.may_try_snapshot(consensus.local_disk().verdict()) {
                 consensus.trigger_snapshot();
             }
         } else if purged < barrier {

@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::{Bug, inject, is_injected};
 
 use super::{Inner, Replica};
 use crate::disk_space::{DiskPressure, DiskVerdict};
@@ -16,12 +16,14 @@ use crate::disk_space::{DiskPressure, DiskVerdict};
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(250);
 /// By this time after its start, a node knows which log its standby region needs.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-/// The least and the most delay after a failed snapshot. It doubles, because each attempt loads the disk.
-const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
+/// The first delay after a failed snapshot. It doubles, because each attempt loads the disk.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(2);
+/// The longest delay after a failed snapshot.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 /// The keys whose size is counted in each sweep, while that matters.
 const COUNTED_KEYS: usize = 4096;
 
-/// The state of this module.
+/// What a replica knows about the size of its snapshots, and about the last one that has failed.
 pub(super) struct DiskUse {
     /// The estimated size of the next snapshot.
     pub(super) estimate: u64,
@@ -36,9 +38,20 @@ pub(super) struct DiskUse {
 struct Failure {
     why: String,
     at: Instant,
+    /// How long the next attempt waits, unless the conditions improve.
     delay: Duration,
+    /// The free space and the estimated size of the snapshot at that time.
     free: u64,
     estimate: u64,
+}
+
+impl Failure {
+    /// Whether the delay has passed, the disk has clearly more room, or the data has clearly shrunk.
+    fn allows_retry(&self, disk: DiskVerdict, estimate: u64) -> bool {
+        self.at.elapsed() >= self.delay
+            || disk.free_without_unfinished > self.free + self.free / 8 + (1 << 20)
+            || estimate < self.estimate - self.estimate / 8
+    }
 }
 
 impl DiskUse {
@@ -52,29 +65,31 @@ impl Inner {
     /// Called after a snapshot of `bytes` was written or loaded.
     pub(super) fn note_snapshot(&mut self, bytes: u64) {
         self.disk_use.other_bytes = bytes.saturating_sub(self.keyspace.approximate_bytes());
-        (self.disk_use.estimate, self.disk_use.failure) = (bytes, None);
+        self.disk_use.estimate = bytes;
+        self.disk_use.failure = None;
     }
 
+    /// Delays the next snapshot, because one has failed.
     pub(super) fn note_failed_snapshot(&mut self, disk: DiskVerdict, error: &io::Error) {
-        let (least, most) = RETRY_DELAY;
-        let delay =
-            self.disk_use.failure.as_ref().map_or(least, |before| (2 * before.delay).clamp(least, most));
-        let free = disk.free_without_unfinished;
-        let (why, estimate) = (error.to_string(), self.disk_use.estimate);
-        self.disk_use.failure = Some(Failure { why, at: Instant::now(), delay, free, estimate });
+        let delay = match &self.disk_use.failure {
+            Some(before) => (2 * before.delay).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
+            None => RETRY_DELAY_MIN,
+        };
+        self.disk_use.failure = Some(Failure {
+            why: error.to_string(),
+            at: Instant::now(),
+            delay,
+            free: disk.free_without_unfinished,
+            estimate: self.disk_use.estimate,
+        });
     }
 
     /// Whether a snapshot has a chance to fit. The estimate may be too high, and a failed attempt does no
     /// harm.
     pub(super) fn may_try_snapshot(&self, disk: DiskVerdict) -> bool {
         let estimate = self.estimate_snapshot(disk);
-        let has_improved = |failure: &Failure| {
-            disk.free_without_unfinished > failure.free + failure.free / 8 + (1 << 20)
-                || estimate < failure.estimate - failure.estimate / 8
-        };
-        let is_due = |failure: &Failure| failure.at.elapsed() >= failure.delay || has_improved(failure);
-        disk.space.is_none_or(|space| space.free > estimate / 4)
-            && self.disk_use.failure.as_ref().is_none_or(is_due)
+        let may_fit = disk.space.is_none_or(|space| space.free > estimate / 4);
+        may_fit && self.disk_use.failure.as_ref().is_none_or(|failure| failure.allows_retry(disk, estimate))
     }
 
     /// An upper bound of the size of the next snapshot. It is lowered to the size of the keys, unless the
@@ -104,21 +119,19 @@ impl Replica {
 
     /// Ends the delay after a failed snapshot, because an operator asks for one.
     pub fn allow_snapshot_retry(&self) {
-        self.shared
-            .inner
-            .borrow_mut()
-            .disk_use
-            .failure
-            .iter_mut()
-            .for_each(|failure| failure.delay = Duration::ZERO);
+        if let Some(failure) = &mut self.shared.inner.borrow_mut().disk_use.failure {
+            failure.delay = Duration::ZERO;
+        }
     }
 
-    /// Called in each sweep.
+    /// Reserves room for the next snapshot, and removes what this replica does not need. Called in each
+    /// sweep.
     pub(super) fn manage_disk(&self, inner: &mut Inner) {
         if inner.disk_use.cleaned.elapsed() < CLEANUP_INTERVAL {
             return;
         }
         inner.disk_use.cleaned = Instant::now();
+
         let consensus = &self.shared.consensus;
         let disk = consensus.local_disk().verdict();
         if disk.pressure > DiskPressure::None {
@@ -129,15 +142,24 @@ impl Replica {
         let reserved = if is_injected(Bug::NoRoomKeptForSnapshot) { 0 } else { inner.disk_use.estimate };
         consensus.local_disk().set_estimate(inner.shard, reserved);
 
+        self.free_disk_space(inner, disk);
+    }
+
+    /// Purges log that an existing snapshot covers, and removes old snapshots.
+    fn free_disk_space(&self, inner: &mut Inner, disk: DiskVerdict) {
+        inject!(OnlySnapshotFreesDisk => return);
         // A witness first asks the data voters what they have.
-        if inner.is_witness || inner.non_hosting.is_some() || is_injected(Bug::OnlySnapshotFreesDisk) {
+        if inner.is_witness || inner.non_hosting.is_some() {
             return;
         }
+
+        let consensus = &self.shared.consensus;
         let is_settled =
             inner.disk_use.started.elapsed() >= SETTLING_TIME || disk.pressure == DiskPressure::Severe;
         if !is_settled || inner.snapshots.delays_compaction() || consensus.discards().is_holding() {
             return;
         }
+
         let log = consensus.log.state(consensus.shard());
         let has_covered_log = log.purged.map_or(0, |(index, _)| index) < inner.growth.covered;
         // The purge after a snapshot may have been cut off by a restart, or limited for backups or a standby

@@ -1,5 +1,8 @@
-//! The replica's event loop: handles Raft events, sends batches and read index requests, and runs periodic
-//! and background work.
+//! The replica's event loop: handles Raft events, sends batches and read index requests, and runs background
+//! work.
+//!
+//! An iteration waits for an event, applies all committed entries, executes the reads that are ready, and
+//! then sends what the clients have submitted meanwhile.
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,18 +12,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use quorate_env::{Instant, LocalBoxFuture, MemoryUse, clock};
+use quorate_env::{Instant, LocalBoxFuture, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::MemoryStamp;
+use quorate_keyspace::{MemoryStamp, Victim};
 use tokio::sync::mpsc;
 
-use quorate_keyspace::Victim;
-
 use super::executor::{on_executor, on_executor_locked};
-use super::stall_detection::{Notice, StallDetector};
-use super::{Inner, InternalClient, Milestone, Replica, usage_seed};
-use crate::client::Client;
-use crate::identity::start_records;
+use super::{Inner, InternalClient, Replica, usage_seed};
 use crate::raft::state_machine::{ApplyPermit, CommittedEntry, Event};
 use crate::transport::messages::ReadIndex;
 use crate::transport::{InboxPermit, Publication};
@@ -32,16 +30,8 @@ const GARBAGE_SLICE: usize = 500;
 /// Background work runs when the event loop is idle, and gets at least one part in this many (25 %) under
 /// load.
 const BACKGROUND_SHARE_DIVISOR: u32 = 4;
-/// The interval of the periodic sweep, which checks timeouts and key expiry.
-pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-/// After this long without a read, a node issues one itself to check that it could serve reads.
-const IDLE_READ_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a follower trusts the out-of-memory flag of the last batch.
 const MEMORY_FLAG_TTL_MS: u64 = 5_000;
-/// The forwarder reconnects if a batch has been in flight for longer than this.
-const FORWARD_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The extra timeout per pending byte. It allows for a slow disk or network of 20 MB/s.
-const NS_PER_BYTE: u64 = 50;
 /// The maximum number of events taken at once, before other work gets to run.
 const EVENTS_PER_ITERATION: usize = 64;
 
@@ -62,12 +52,9 @@ impl EventLoop {
             let span = self.replica.consensus().span();
             let replica = self.replica.clone();
             let turns = tracing::Instrument::instrument(self.run_loop(), span);
+
             if !replica.consensus().identity.is_witness() {
-                if let Some(own) =
-                    replica.with_keyspace(|k| k.is_metadata_only().then(|| k.metadata_only_copy()))
-                {
-                    replica.become_non_hosting(own);
-                }
+                replica.resume_non_hosting();
                 return turns.await;
             }
             tokio::select! {
@@ -82,10 +69,12 @@ impl EventLoop {
         let shared = self.replica.shared.clone();
         let mut sleep = std::pin::pin!(clock::sleep_until(self.replica.next_timer()));
         loop {
+            // Wait for something to do. With background work, only let the other tasks run.
             sleep.as_mut().reset(self.replica.next_timer());
             let busy = self.replica.can_write_snapshot() || shared.inner.borrow().is_busy();
             let logged = shared.inner.borrow().growth.total;
-            let (mut first, mut is_idle) = (None, false);
+            let mut first = None;
+            let mut is_idle = false;
             tokio::select! {
                 biased;
                 event = self.events.recv() => first = Some(event.unwrap_or(Event::Stopped)),
@@ -97,22 +86,12 @@ impl EventLoop {
                 () = &mut sleep => {}
                 () = tokio::task::yield_now(), if busy => is_idle = true,
             }
+
             if !self.drain(first).await? {
                 return Ok(());
             }
-            {
-                let mut inner = shared.inner.borrow_mut();
-                let answered = inner.take_replied_count();
-                // If an entry costs no wake-up, waiting for more clients gains nothing.
-                // Nor does it for a single client, whose next command starts the next batch anyway.
-                let is_single = answered == 1 && inner.outbox.open_len() == 0;
-                let expected = if is_single || answered > 0 && shared.consensus.log.appends_inline() {
-                    0
-                } else {
-                    answered
-                };
-                self.batch_pacer.on_replies(expected, inner.outbox.open_len());
-            }
+
+            self.update_batch_pacer();
             // An idle iteration has brought no new commands.
             if self.batch_pacer.is_on() && !is_idle {
                 self.wait_for_clients().await;
@@ -120,6 +99,7 @@ impl EventLoop {
                     return Ok(());
                 }
             }
+
             let sweeps = Instant::now() >= shared.inner.borrow().next_sweep;
             let lock = if busy || sweeps { Some(self.replica.lock_keyspace().await) } else { None };
             let has_sent = self.replica.finish_iteration(sweeps);
@@ -133,6 +113,22 @@ impl EventLoop {
         }
     }
 
+    /// Passes to adaptive batching how many clients have just got replies, and may return with a command.
+    #[inline]
+    fn update_batch_pacer(&mut self) {
+        let shared = &self.replica.shared;
+        let mut inner = shared.inner.borrow_mut();
+        let answered = inner.take_replied_count();
+        let gathered = inner.outbox.open_len();
+
+        // Waiting gains nothing for a single client, whose next command starts the next batch anyway, or if
+        // an entry costs no wake-up.
+        let is_single = answered == 1 && gathered == 0;
+        let gains_nothing = is_single || (answered > 0 && shared.consensus.log.appends_inline());
+        let expected = if gains_nothing { 0 } else { answered };
+        self.batch_pacer.on_replies(expected, gathered);
+    }
+
     /// Runs one slice of background work if the loop is idle, for example during a disk write, or if that
     /// work is behind its share. `logged` is the log's total growth at the start of this iteration.
     fn run_background_work(&mut self, is_idle: bool, logged: u64) {
@@ -140,12 +136,14 @@ impl EventLoop {
         if !is_idle && began < self.background_due {
             return;
         }
+
         let mut inner = self.replica.shared.inner.borrow_mut();
         let grown = inner.growth.total.saturating_sub(logged);
         self.replica.snapshot_slice(&mut inner, grown);
         inner.digest_slice();
         inner.keyspace.exclusive().free_garbage(GARBAGE_SLICE);
         inner.evictor.report_retained(&inner.keyspace);
+
         let ended = Instant::now();
         self.background_due = ended + (ended - began) * (BACKGROUND_SHARE_DIVISOR - 1);
     }
@@ -172,11 +170,13 @@ impl EventLoop {
                 Event::Apply(entries, room) => work.push((entries, room)),
                 Event::Stopped => return Ok(false),
                 event => {
+                    // Raft has sent the entries before this event, so they are applied before it is handled.
                     replica.execute(std::mem::take(&mut work)).await?;
                     replica.handle_event(event).await?;
                 }
             }
         }
+
         while let Ok((number, answer)) = self.read_indexes.try_recv() {
             replica.shared.inner.borrow_mut().reads.on_response(number, answer);
         }
@@ -189,6 +189,14 @@ impl EventLoop {
 type Entries = (Vec<CommittedEntry>, ApplyPermit);
 
 impl Replica {
+    /// Starts as a non-hosting node if the snapshot that was loaded at startup has no data.
+    fn resume_non_hosting(&self) {
+        let own = self.with_keyspace(|state| state.is_metadata_only().then(|| state.metadata_only_copy()));
+        if let Some(own) = own {
+            self.become_non_hosting(own);
+        }
+    }
+
     /// Applies `work`, and executes the reads whose read index is then applied.
     async fn execute(&self, work: Vec<Entries>) -> io::Result<()> {
         {
@@ -198,24 +206,30 @@ impl Replica {
             {
                 inner.reads.grant(granted);
             }
+
             let applied = inner.keyspace.index();
             inner.reads.finish_probe(applied);
             if work.is_empty() && !inner.reads.has_ready(applied) {
                 return Ok(());
             }
         }
+
         if self.do_scans_fill_host() {
             Box::pin(self.advance_scans()).await;
         }
 
-        let (mut rooms, mut entries) = (Vec::with_capacity(work.len()), VecDeque::new());
-        for (more, room) in work {
+        // The permits limit the entries that wait for apply, so they are held until this function returns.
+        let mut permits = Vec::with_capacity(work.len());
+        let mut entries = VecDeque::new();
+        for (more, permit) in work {
             match entries.is_empty() {
                 true => entries = more.into(),
                 false => entries.extend(more),
             }
-            rooms.push(room);
+            permits.push(permit);
         }
+
+        // These futures are boxed, so that this rare case does not enlarge the future of the event loop.
         while let Some(position) = self.first_held(&entries) {
             let mut later = entries.split_off(position);
             let held = later.pop_front().expect("the position is that of an entry");
@@ -233,13 +247,20 @@ impl Replica {
         if !discards.may_concern_from(entries.front()?.index) {
             return None;
         }
+
         let applies_data = !self.is_non_hosting() && !self.shared.inner.borrow().is_witness;
-        entries.iter().position(|entry| applies_data && discards.concerns(entry.index))
+        if !applies_data {
+            return None;
+        }
+        entries.iter().position(|entry| discards.concerns(entry.index))
     }
 
+    /// Applies entries on the executor, and then executes the reads that are ready.
     async fn apply_entries(&self, mut entries: VecDeque<CommittedEntry>) -> io::Result<()> {
         let mut lock = if entries.is_empty() { None } else { Some(self.lock_keyspace().await) };
         let executor = self.shared.inner.borrow().options.executor.clone();
+
+        // The node may begin to host the shard at any entry. The remaining ones are then applied as usual.
         if self.is_non_hosting() {
             let this = self.clone();
             let catch_up = move || {
@@ -273,18 +294,22 @@ impl Replica {
     ) -> (VecDeque<CommittedEntry>, io::Result<Duration>) {
         let mut inner = self.shared.inner.borrow_mut();
         let pause = inner.apply_all(&mut entries);
+
         // Evict here, on the executor, because eviction may take as long as the writes that caused it.
         self.enforce_maxmemory(&mut inner);
         self.update_proposal_flags(&mut inner);
+
         if matches!(pause, Ok(Duration::ZERO)) && inner.execute_reads() {
             self.shared.wakeup.notify_one();
         }
         (entries, pause)
     }
 
+    /// Handles an event other than committed entries.
     async fn handle_event(&self, event: Event) -> io::Result<()> {
         let is_frequent = matches!(event, Event::Published(..));
         let _lock = if is_frequent { None } else { Some(self.lock_keyspace().await) };
+
         match event {
             Event::Apply(..) | Event::Stopped => unreachable!("the caller handles these events"),
             Event::BuildSnapshot(ack) => self.shared.inner.borrow_mut().begin_snapshot(ack),
@@ -318,6 +343,7 @@ impl Replica {
             let inner = self.shared.inner.borrow();
             (inner.dispatcher.is_slow(&publication), inner.options.executor.clone())
         };
+
         let this = self.clone();
         let hand_out = move || {
             let mut inner = this.shared.inner.borrow_mut();
@@ -328,35 +354,6 @@ impl Replica {
             on_executor(&*executor, hand_out).await;
         } else {
             hand_out();
-        }
-    }
-
-    /// Keeps timeouts running while a snapshot is being installed.
-    pub(super) fn run_timers(&self) {
-        let mut inner = self.shared.inner.borrow_mut();
-        self.sweep_if_due(&mut inner);
-    }
-
-    fn sweep_if_due(&self, inner: &mut Inner) {
-        if Instant::now() >= inner.next_sweep {
-            if let Some(late) = StallDetector::process_stall(inner.next_sweep) {
-                if inner.identity.is_shard_zero() {
-                    tracing::warn!(
-                        ms = late.as_millis() as u64,
-                        "this node stalled: a command took a long time, or the host gave the process no CPU \
-                         time"
-                    );
-                }
-                // Silence during the stall says nothing about the other nodes.
-                inner.gateways.reset();
-                inner.outbox.extend_timeouts(late);
-                inner.reads.extend_timeouts(late);
-                inner.parked.extend_timeouts(late);
-            }
-            // All shards sweep at the same moment, so that their requests to the leaders share a write.
-            inner.next_sweep = clock::next_beat(SWEEP_INTERVAL);
-            self.note_clock(inner);
-            self.sweep(inner);
         }
     }
 
@@ -377,31 +374,39 @@ impl Replica {
             && inner.target.leader.is_some_and(|leader| leader == me || inner.is_forwarder_connected)
     }
 
+    /// Directs batches and read index requests to another leader or term.
     pub(super) fn set_target(&self, target: Target) {
         let mut inner = self.shared.inner.borrow_mut();
-        if inner.target != target {
-            inner.stats.leader_changes += u64::from(target.leader.is_some());
-            if !is_injected(Bug::CachesOutliveLeader) {
-                inner.dispatcher.invalidate_all();
-            }
-            inner.gateways.reset();
-            if let Some(leader) = target.leader.filter(|leader| inner.target.leader != Some(*leader)) {
-                (inner.options.on_leader)(leader);
-            }
-            inner.target = target;
-            let Inner { hosting, keyspace, .. } = &mut *inner;
-            hosting.send(keyspace);
-            hosting.close_subscriptions();
-            inner.outbox.new_target();
-            if target.leader.is_some() && is_injected(Bug::BlockedCommandResubmitted) {
-                inner.register_again();
-            }
-            inner.reads.cancel_requests();
-            inner.is_forwarder_connected = false;
-            let me = self.shared.consensus.identity.node_id();
-            inner.forwarder =
-                target.leader.filter(|id| *id != me).map(|id| self.shared.consensus.forwarder(id));
+        if inner.target == target {
+            return;
         }
+
+        inner.stats.leader_changes += u64::from(target.leader.is_some());
+        if !is_injected(Bug::CachesOutliveLeader) {
+            inner.dispatcher.invalidate_all();
+        }
+        inner.gateways.reset();
+        if let Some(leader) = target.leader
+            && inner.target.leader != Some(leader)
+        {
+            (inner.options.on_leader)(leader);
+        }
+        inner.target = target;
+
+        let Inner { hosting, keyspace, .. } = &mut *inner;
+        hosting.send(keyspace);
+        hosting.close_subscriptions();
+
+        inner.outbox.new_target();
+        if target.leader.is_some() && is_injected(Bug::BlockedCommandResubmitted) {
+            inner.register_again();
+        }
+        inner.reads.cancel_requests();
+
+        // The forwarder reports when it is connected. Only then are batches sent.
+        inner.is_forwarder_connected = false;
+        let me = self.shared.consensus.identity.node_id();
+        inner.forwarder = target.leader.filter(|id| *id != me).map(|id| self.shared.consensus.forwarder(id));
     }
 
     /// The second half of an iteration: acts on the events that were handled. If it `sweeps`, it needs the
@@ -410,6 +415,7 @@ impl Replica {
         let mut inner = self.shared.inner.borrow_mut();
         let queued = inner.outbox.bytes() + inner.reads.bytes();
         inner.queued.set(queued);
+
         if sweeps {
             self.sweep_if_due(&mut inner);
         }
@@ -417,12 +423,14 @@ impl Replica {
         self.enforce_maxmemory(&mut inner);
         self.update_proposal_flags(&mut inner);
         self.reclaim(&mut inner);
+
         let is_small = !inner.outbox.has_large_batch();
         if is_small {
             let batches = self.take_sendable(&mut inner);
             self.send(&inner, batches);
         }
         self.request_read_indexes(&mut inner);
+
         let Inner { hosting, keyspace, .. } = &mut *inner;
         if hosting.is_on {
             hosting.send(keyspace);
@@ -443,9 +451,10 @@ impl Replica {
         for (waiter, release) in self.shared.released.take() {
             inner.blocked.release(waiter, release);
         }
-        let (waiting, outbox) = (&mut inner.blocked, &mut inner.outbox);
-        waiting.fetch(|client, waiter| outbox.write(client, 0, &[b"\0fetch", &waiter.to_bytes()]).is_ok());
-        waiting.send_unblocks(|client, waiter, release| {
+
+        let Inner { blocked, outbox, .. } = inner;
+        blocked.fetch(|client, waiter| outbox.write(client, 0, &[b"\0fetch", &waiter.to_bytes()]).is_ok());
+        blocked.send_unblocks(|client, waiter, release| {
             outbox.write(client, 0, &[b"\0unblock", &waiter.to_bytes(), release.as_arg()]).is_ok()
         });
     }
@@ -457,14 +466,14 @@ impl Replica {
         inner.keyspace.set_free_memory(memory.free);
         self.shared.consensus.proposer.memory.store(inner.keyspace.memory_stamp().0, Ordering::Relaxed);
 
-        let (evictor, outbox) = (&mut inner.evictor, &mut inner.outbox);
-        let is_short = leads
-            && !inner.is_witness
-            && evictor
-                .check(&inner.keyspace, &memory, |client, db, args| outbox.write(client, db, args).is_ok());
+        let Inner { evictor, outbox, keyspace, is_witness, .. } = inner;
+        let mut is_short = false;
         if !leads {
             evictor.on_not_leading();
-            evictor.report_retained(&inner.keyspace);
+            evictor.report_retained(keyspace);
+        } else if !*is_witness {
+            is_short =
+                evictor.check(keyspace, &memory, |client, db, args| outbox.write(client, db, args).is_ok());
         }
         self.shared.consensus.proposer.memory_short.store(is_short, Ordering::Relaxed);
     }
@@ -479,7 +488,9 @@ impl Replica {
     /// Evicts the candidates for which the flag is set.
     pub fn decide_evictions(&self, candidates: Vec<(Victim, bool)>) {
         let evictor = &mut self.shared.inner.borrow_mut().evictor;
-        candidates.into_iter().for_each(|(candidate, evicts)| evictor.decide(candidate, evicts));
+        for (candidate, evicts) in candidates {
+            evictor.decide(candidate, evicts);
+        }
         self.shared.wakeup.notify_one();
     }
 
@@ -489,8 +500,8 @@ impl Replica {
     fn reclaim(&self, inner: &mut Inner) {
         let leads = inner.target.leader == Some(self.shared.consensus.identity.node_id());
         let index = inner.keyspace.index();
-        if leads && inner.outbox.is_idle() && index <= inner.reclaimed_at + 1 && inner.keyspace.has_expired()
-        {
+        let is_quiet = leads && inner.outbox.is_idle() && index <= inner.reclaimed_at + 1;
+        if is_quiet && inner.keyspace.has_expired() {
             inner.reclaimed_at = index;
             let _ = inner.outbox.write(Rc::new(InternalClient::default()), 0, &[b"\0reclaim"]);
         }
@@ -518,13 +529,16 @@ impl Replica {
     #[must_use]
     pub fn memory_is_short(&self) -> bool {
         let inner = self.shared.inner.borrow();
-        let (keyspace, memory) = (&inner.keyspace, (inner.options.memory)());
+        let keyspace = &inner.keyspace;
+        let memory = (inner.options.memory)();
         if inner.target.leader == Some(self.shared.consensus.identity.node_id()) {
             return inner.evictor.is_short(keyspace, &memory);
         }
+
         let age_ms = self.shared.consensus.clock().now_ms().saturating_sub(keyspace.time_ms());
-        (memory.limit > 0 || memory.is_host_full) && keyspace.memory_is_short() && age_ms < MEMORY_FLAG_TTL_MS
-            || inner.leader_memory_is_short()
+        let has_limit = memory.limit > 0 || memory.is_host_full;
+        let is_flagged = has_limit && keyspace.memory_is_short() && age_ms < MEMORY_FLAG_TTL_MS;
+        is_flagged || inner.leader_memory_is_short()
     }
 
     /// The values that this node, as leader, stamps on a batch.
@@ -545,7 +559,9 @@ impl Replica {
     pub(super) fn note_clock(&self, inner: &mut Inner) {
         let consensus = &self.shared.consensus;
         consensus.clock.record_log_time(inner.keyspace.time_ms());
-        let (now_ms, limits) = (consensus.clock.now_ms(), (inner.options.limits)());
+
+        let now_ms = consensus.clock.now_ms();
+        let limits = (inner.options.limits)();
         let keyspace = inner.keyspace.exclusive();
         keyspace.set_access_clock(now_ms / 1000, usage_seed(&consensus.identity));
         keyspace.set_history(limits.history_keep.as_millis() as u64, limits.history_bytes_max, now_ms);
@@ -553,24 +569,25 @@ impl Replica {
 
     /// The pending batches, if the leader is reachable and not too many are in flight.
     fn take_sendable(&self, inner: &mut Inner) -> Vec<Bytes> {
-        let me = self.shared.consensus.identity.node_id();
-        let leads = inner.target.leader == Some(me);
-        let stamp = || match leads {
-            true => self.stamp(),
-            false => Stamp::default(),
-        };
         if !self.can_send(inner) {
             return Vec::new();
         }
+
+        let leads = inner.target.leader == Some(self.shared.consensus.identity.node_id());
+        let stamp = || if leads { self.stamp() } else { Stamp::default() };
         inner.outbox.take_sendable(inner.target, inner.keyspace.level().level, stamp)
     }
 
+    /// Forwards batches to the leader, or proposes them if this node leads.
     fn send(&self, inner: &Inner, batches: Vec<Bytes>) {
         if batches.is_empty() {
             return;
         }
+
         if let Some(forwarder) = &inner.forwarder {
-            batches.into_iter().for_each(|b| forwarder.send(b));
+            for batch in batches {
+                forwarder.send(batch);
+            }
         } else {
             // A proposal rarely has to wait, and only then needs a task. This poll must reach the lock that
             // keeps proposals in order.
@@ -581,14 +598,18 @@ impl Replica {
         }
     }
 
+    /// Starts the requests that the queued reads need.
     fn request_read_indexes(&self, inner: &mut Inner) {
         if inner.forwards_reads() {
             return self.forward_reads(inner);
         }
+
         while let Some(number) = inner.reads.start_request(inner.keyspace.index()) {
-            let (shared, leader) = (self.shared.clone(), inner.target.leader);
+            let shared = self.shared.clone();
+            let leader = inner.target.leader;
             tokio::task::spawn_local(async move {
                 let answer = shared.consensus.read_index(leader).await;
+                // The event loop repeats a failed request at once, which must not become a busy loop.
                 if answer.is_none() {
                     shared.consensus.pause(Duration::from_millis(10)).await;
                 }
@@ -597,165 +618,10 @@ impl Replica {
         }
     }
 
-    fn idle_read_interval(&self) -> Duration {
-        let consensus = &self.shared.consensus;
-        if consensus.identity.is_shard_zero() {
-            IDLE_READ_INTERVAL
-        } else {
-            IDLE_READ_INTERVAL.max(consensus.timing.election.1)
-        }
-    }
-
-    /// The longest time between two linearizable reads of a healthy replica. An idle one issues them at its
-    /// sweeps.
-    #[must_use]
-    pub fn read_gap_max(&self) -> Duration {
-        SWEEP_INTERVAL * (self.idle_read_interval().as_millis() / SWEEP_INTERVAL.as_millis() + 1) as u32
-    }
-
-    fn sweep(&self, inner: &mut Inner) {
-        let allowance = self.transfer_allowance(inner);
-        let limit = self.shared.consensus.timing.write_timeout + allowance;
-        let lost = inner.outbox.expire(limit, inner.applied_term);
-        for (batch, failure) in lost {
-            inner.fail_batch(batch, failure);
-        }
-        for chunk in inner.reads.expire(limit) {
-            inner.fail_reads(chunk);
-        }
-        for run in inner.parked.expire(limit) {
-            inner.fail_parked(run);
-        }
-        self.shared.consensus.freshness.set_usual_gap(self.read_gap_max());
-        inner.reads.probe_if_idle(self.idle_read_interval());
-        let log = inner.identity.is_shard_zero().then(|| self.shared.consensus.log.stats());
-        match log.and_then(|log| inner.stall_detector.check_disk(&log)) {
-            Some(Notice::DiskHangs(time)) => tracing::warn!(
-                ms = time.as_millis() as u64,
-                "the disk is stalled: a write or fsync of the log has taken this long and has not completed"
-            ),
-            Some(Notice::DiskDone(time)) => {
-                tracing::warn!(ms = time.as_millis() as u64, "the stalled disk operation has completed");
-                (inner.options.on_milestone)(Milestone::DiskDone(time));
-            }
-            None => {}
-        }
-        inner.reclaimed_at = inner.keyspace.index();
-        let leads = inner.target.leader == Some(self.shared.consensus.identity.node_id());
-        self.reconnect_stuck_forwarder(inner, leads, allowance);
-        if leads && !inner.is_witness {
-            let now = self.shared.consensus.clock.now_ms();
-            if inner.keyspace.next_expiry().is_some_and(|d| d <= now) {
-                inner.outbox.tick();
-            }
-            self.record_starts(inner);
-            self.drop_orphaned_blocked_clients(inner);
-        }
-        if inner.keyspace.take_expired_seen() {
-            // If this write is lost, the next access to the key triggers it again.
-            let _ = inner.outbox.write(Rc::new(InternalClient::default()), 0, &[b"\0reclaim"]);
-        }
-        let identity = &self.shared.consensus.identity;
-        inner.blocked.retry_failed(inner.keyspace.index());
-        let (me, start) = (identity.node_id(), identity.start());
-        for waiter in inner
-            .keyspace
-            .exclusive()
-            .overdue_fetches(&inner.hosting.subscribers().chain([(me, start)]).collect::<Vec<_>>())
-        {
-            inner.blocked.mark_ready(waiter);
-            inner.hosting.notify_ready(waiter);
-        }
-
-        if inner.keyspace.has_blocked_before(me, start) || inner.keyspace.has_txns_before(me, start) {
-            // Any batch of this run cleans up after earlier runs.
-            inner.outbox.tick();
-        }
-        self.manage_disk(inner);
-        self.schedule_snapshot(inner, false);
-        self.follow_up_discards(inner);
-        let mut probe = self.shared.consensus.probe.lock().expect("not poisoned");
-        probe.applied = inner.keyspace.index();
-        probe.digest = (inner.keyspace.index(), inner.keyspace.digest());
-        probe.term = inner.target.term;
-        probe.leader = leads;
-        let view = self.shared.consensus.view();
-        self.limit_follower_log(inner, &view);
-        self.publish_copy_status(inner);
-        inner.send_keepalive();
-        inner.hosting.send_heartbeat(
-            &inner.keyspace,
-            &view,
-            self.shared.consensus.proposer.memory_short.load(Ordering::Relaxed),
-        );
-        inner.dispatcher.non_hosting_interest = inner.hosting.interest();
-        probe.last = view.last;
-        if !view.is_leader {
-            self.shared.consensus.identity.forget_acknowledged(view.term);
-        }
-        probe.matched = view.matched;
-    }
-
-    /// The extra timeout for pending commands, because large entries of this node and of others are ahead of
-    /// them.
-    fn transfer_allowance(&self, inner: &Inner) -> Duration {
-        let bytes = inner.outbox.bytes() + self.memory().used_by(MemoryUse::Bus);
-        Duration::from_nanos(bytes as u64 * NS_PER_BYTE)
-    }
-
-    /// Reconnects the forwarder if it seems stuck. TCP would take minutes to notice a dead connection.
-    fn reconnect_stuck_forwarder(&self, inner: &mut Inner, leads: bool, allowance: Duration) {
-        let stuck = inner.outbox.oldest_in_flight().is_some_and(|age| age > FORWARD_TIMEOUT + allowance);
-        if let Some(leader) = inner.target.leader.filter(|_| stuck && !leads && inner.is_forwarder_connected)
-        {
-            tracing::info!(leader, "forwarded writes get no response from the leader: reconnecting");
-            inner.is_forwarder_connected = false;
-            inner.forwarder = Some(self.shared.consensus.forwarder(leader));
-        }
-    }
-
-    /// On the leader: records each member's start count in the log, so that an older copy of a data directory
-    /// can be detected (R5).
-    fn record_starts(&self, inner: &mut Inner) {
-        for (id, start, nonce) in self.shared.consensus.identity.unrecorded_starts() {
-            // Propose once per term, because a proposal may be lost with its leader.
-            if inner.starts_proposed.insert((inner.target.term, id, start, nonce)) {
-                let [name, value] = start_records::encode(id, (start, nonce));
-                let client: Rc<dyn Client> = Rc::new(InternalClient::default());
-                let _ = inner.outbox.write(
-                    client,
-                    0,
-                    &[start_records::RECORD, name.as_bytes(), value.as_bytes()],
-                );
-            }
-        }
-    }
-
-    /// On the leader: unblocks the commands of gateway nodes that have exited, have been silent for long, or
-    /// were removed. Those commands must not consume elements that no client would receive.
-    fn drop_orphaned_blocked_clients(&self, inner: &mut Inner) {
-        let consensus = &self.shared.consensus;
-        let waiting = inner.keyspace.blocked_gateways();
-        if waiting.is_empty() {
-            return;
-        }
-        let max_wait = consensus.timing.write_timeout * 2;
-        let (heard, down) = (consensus.last_contacts(), consensus.peers.down());
-        for (node, start) in inner.gateways.gone(waiting, &heard, &down, max_wait) {
-            tracing::info!(
-                node,
-                "dropping the blocked clients of a node that is down or has been silent for too long"
-            );
-            let [node, start, term] = [node, start, inner.target.term].map(|n| n.to_string());
-            let client: Rc<dyn Client> = Rc::new(InternalClient::default());
-            let line: [&[u8]; 4] = [b"\0drop-waiters", node.as_bytes(), start.as_bytes(), term.as_bytes()];
-            // If this write is lost, a later sweep repeats it.
-            let _ = inner.outbox.write(client, 0, &line);
-        }
-    }
-
+    /// Whether a snapshot is in progress, and its writer can take another slice.
     pub(super) fn can_write_snapshot(&self) -> bool {
-        self.shared.inner.borrow().snapshot_in_progress.as_ref().is_some_and(|b| b.writer.has_capacity())
+        let inner = self.shared.inner.borrow();
+        inner.snapshot_in_progress.as_ref().is_some_and(|building| building.writer.has_capacity())
     }
 }
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::{Interest, Keyspace, KeyspaceEvent};
 
 use crate::transport::{InboxPermit, Publication};
@@ -62,11 +62,8 @@ impl PendingMessages {
     /// Whether the first message needs a later entry of a shard than `index`.
     fn waits_for(&self, shard: usize, index: u64) -> bool {
         let waiting = self.0.borrow();
-        waiting
-            .messages
-            .front()
-            .and_then(|(first, _)| first.after.get(shard))
-            .is_some_and(|after| *after > index)
+        let Some((first, _)) = waiting.messages.front() else { return false };
+        first.after.get(shard).is_some_and(|after| *after > index)
     }
 
     /// Records that subscribers get a message that may be ahead of the skipped shards.
@@ -74,7 +71,8 @@ impl PendingMessages {
         let Waiting { applied, announced, .. } = &mut *self.0.borrow_mut();
         for (shard, after) in publication.after.iter().enumerate() {
             if applied.get(shard) == Some(&u64::MAX) {
-                announced.entry(shard).and_modify(|index| *index = *after.max(index)).or_insert(*after);
+                let highest = announced.entry(shard).or_insert(0);
+                *highest = (*highest).max(*after);
             }
         }
     }
@@ -82,18 +80,26 @@ impl PendingMessages {
     /// Takes the first message, if every shard has applied its publisher's writes.
     fn take_due(&self) -> Option<(Publication, InboxPermit)> {
         let Waiting { messages, applied, .. } = &mut *self.0.borrow_mut();
-        messages.pop_front_if(|(publication, _)| {
-            let mut applied = applied.iter().copied().chain(std::iter::repeat(0));
-            publication.after.iter().all(|after| *after <= applied.next().expect("endless"))
-                || is_injected(Bug::MessageBeforeWrite)
-        })
+        messages.pop_front_if(|(publication, _)| is_due(publication, applied))
     }
+}
+
+/// Whether the writes before a message are applied, so that a subscriber who reads on receipt sees them
+/// (R18). `applied` has the applied index of each shard.
+fn is_due(publication: &Publication, applied: &[u64]) -> bool {
+    inject!(MessageBeforeWrite => return true);
+    let applied_in = |shard: usize| applied.get(shard).copied().unwrap_or(0);
+    publication.after.iter().enumerate().all(|(shard, after)| *after <= applied_in(shard))
 }
 
 impl Default for EventSink {
     fn default() -> Self {
-        let (on_events, takes_time) = (Rc::new(|_: &[KeyspaceEvent], _: &[u64]| ()), Rc::new(|_| false));
-        Self { interest: Rc::default(), on_events, is_slow: takes_time, pending: PendingMessages::default() }
+        Self {
+            interest: Rc::default(),
+            on_events: Rc::new(|_, _| ()),
+            is_slow: Rc::new(|_| false),
+            pending: PendingMessages::default(),
+        }
     }
 }
 
@@ -116,11 +122,13 @@ impl EventDispatcher {
 
     /// Call before applying an entry. Returns whether the client ID of each command is needed.
     pub(crate) fn before_apply(&self, keyspace: &mut Keyspace) -> bool {
-        let interest = self.sink.interest.get();
-        let Interest { messages, keys } = self.non_hosting_interest;
-        keyspace
-            .set_interest(Interest { messages: messages || interest.messages, keys: keys || interest.keys });
-        interest.keys
+        let local = self.sink.interest.get();
+        let remote = self.non_hosting_interest;
+        keyspace.set_interest(Interest {
+            messages: local.messages || remote.messages,
+            keys: local.keys || remote.keys,
+        });
+        local.keys
     }
 
     /// Call after applying an entry. `authors` has the local client ID of each command.
@@ -162,6 +170,7 @@ impl EventDispatcher {
         if self.skipped_at == Some(index) || !self.sink.pending.waits_for(self.shard, index) {
             return;
         }
+
         self.stalled = Some((index, since.unwrap_or_else(Instant::now)));
         if since.is_some_and(|since| since.elapsed() >= STALL_LIMIT) {
             self.skipped_at = Some(index);
@@ -172,15 +181,22 @@ impl EventDispatcher {
 
     /// Delivers the messages that waited for this shard to apply `index`.
     pub(crate) fn deliver(&mut self, index: u64) {
+        // Messages wait for a skipped shard again as soon as it makes progress.
         self.skipped_at.take_if(|at| *at != index);
-        self.sink.pending.note_applied(self.shard, self.skipped_at.map_or(index, |_| u64::MAX));
+        let awaited = if self.skipped_at.is_some() { u64::MAX } else { index };
+        self.sink.pending.note_applied(self.shard, awaited);
+
         while let Some((publication, _held)) = self.sink.pending.take_due() {
             if self.sink.interest.get().messages {
                 self.sink.pending.note_announced(&publication);
             }
             let Publication { channel, message, sharded, .. } = publication;
-            let (channel, message) = (channel.as_ref().into(), message.as_ref().into());
-            (self.sink.on_events)(&[KeyspaceEvent::Message { channel, message, sharded }], &[]);
+            let event = KeyspaceEvent::Message {
+                channel: channel.as_ref().into(),
+                message: message.as_ref().into(),
+                sharded,
+            };
+            (self.sink.on_events)(&[event], &[]);
         }
     }
 }

@@ -43,7 +43,7 @@ pub async fn on_executor<T: 'static>(executor: &dyn Executor, f: impl FnOnce() -
     result.take().expect("an executor runs all its work")
 }
 
-/// Like [`on_executor`], for an `f` that needs a lock. Returns the lock with the result.
+/// Runs an `f` that needs a lock on `executor`. Returns the lock with the result.
 ///
 /// Queued work runs even if its caller is cancelled, as when the node reopens its logs. So the work owns the
 /// lock, not the caller.

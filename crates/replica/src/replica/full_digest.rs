@@ -28,7 +28,9 @@ pub type FullDigest = (u64, u128);
 pub(crate) struct Digests {
     /// The index of the digest that is being computed.
     running: Option<u64>,
+    /// The clients that get the digest that is being computed.
     waiting: Vec<oneshot::Sender<FullDigest>>,
+    /// The clients that get the one after it.
     next: Vec<oneshot::Sender<FullDigest>>,
     /// Set if the digest that is being computed belongs to a comparison.
     pub(super) compared: Option<LogPoint>,
@@ -76,6 +78,7 @@ impl Inner {
         if !self.digests.is_busy() {
             return;
         }
+
         if self.digests.running.is_none() {
             self.digests.waiting = std::mem::take(&mut self.digests.next);
             self.digests.running = Some(self.keyspace.index());
@@ -86,12 +89,9 @@ impl Inner {
 
     /// Hashes about `bytes` more for the digest that is being computed.
     pub(super) fn hash_contents(&mut self, bytes: usize) {
-        let (Some(index), Some(digest)) =
-            (self.digests.running, self.keyspace.exclusive().content_digest_slice(bytes))
-        else {
-            return;
-        };
-        self.digests.running = None;
+        let Some(digest) = self.keyspace.exclusive().content_digest_slice(bytes) else { return };
+        let Some(index) = self.digests.running.take() else { return };
+
         for waiter in self.digests.waiting.drain(..) {
             let _ = waiter.send((index, digest));
         }
@@ -105,15 +105,7 @@ impl Inner {
     pub(super) fn update_compared_scan(&mut self) {
         if self.keyspace.is_comparison_due() && self.keyspace.time_ms() + REPLAY_AGE_MS_MAX >= self.started_ms
         {
-            self.abort_scan();
-            let point = LogPoint { index: self.keyspace.index(), running_digest: self.keyspace.digest() };
-            self.keyspace.exclusive().content_digest_begin();
-            self.digest_history.set_contents(point, ContentState::Scanning);
-            let digests = &mut self.digests;
-            digests.waiting = std::mem::take(&mut digests.next);
-            (digests.running, digests.compared, digests.begun) =
-                (Some(point.index), Some(point), Some(point));
-            digests.on_begun.notify_one();
+            self.begin_compared_scan();
         } else if self.digests.compared.is_some()
             && let Some(bytes) = self.keyspace.content_digest_backlog()
             && bytes as u64 > BACKLOG_BYTES_MAX
@@ -121,6 +113,22 @@ impl Inner {
         {
             self.abort_scan();
         }
+    }
+
+    /// Starts to hash the state as of the entry just applied. A running scan gives way, and its clients get
+    /// the new digest.
+    fn begin_compared_scan(&mut self) {
+        self.abort_scan();
+        let point = LogPoint { index: self.keyspace.index(), running_digest: self.keyspace.digest() };
+        self.keyspace.exclusive().content_digest_begin();
+        self.digest_history.set_contents(point, ContentState::Scanning);
+
+        let digests = &mut self.digests;
+        digests.waiting = std::mem::take(&mut digests.next);
+        digests.running = Some(point.index);
+        digests.compared = Some(point);
+        digests.begun = Some(point);
+        digests.on_begun.notify_one();
     }
 
     /// Called when the state was replaced. Earlier digests say nothing about the new one.

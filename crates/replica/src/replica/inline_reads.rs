@@ -9,7 +9,8 @@ use crate::transport::messages::ReadIndex;
 impl Replica {
     /// A read index that is applied already, if this node can grant one to itself without a message.
     pub(super) fn lease_read_index(&self, inner: &Inner) -> Option<ReadIndex> {
-        let (consensus, index) = (&self.shared.consensus, inner.keyspace.index());
+        let consensus = &self.shared.consensus;
+        let index = inner.keyspace.index();
         let is_current = inner.target.leader == Some(consensus.identity.node_id())
             && inner.non_hosting.is_none()
             && consensus.leadership.is_current(inner.keyspace.term(), index);
@@ -21,18 +22,19 @@ impl Replica {
     /// executed.
     pub fn read_inline(&self, read: impl FnOnce(&Keyspace, u64, u64) -> usize) -> usize {
         let inner = self.shared.inner.borrow();
+        let Some(ReadIndex { index, now_ms }) = self.lease_read_index(&inner) else { return 0 };
         // Queued reads give way to an entry with evictions.
-        let Some(ReadIndex { index, now_ms }) =
-            self.lease_read_index(&inner).filter(|_| !inner.evictor.is_far_above())
-        else {
+        if inner.evictor.is_far_above() {
             return 0;
-        };
+        }
+
         let begun = Instant::now();
         let count = read(&inner.keyspace, now_ms, Random::for_command(now_ms, inner.stats.reads, index));
         drop(inner);
+
         let mut inner = self.shared.inner.borrow_mut();
         inner.stats.reads += count as u64;
-        inner.latencies.1.record_many(begun.elapsed().as_nanos() as u64, count as u64);
+        inner.latencies.reads.record_many(begun.elapsed().as_nanos() as u64, count as u64);
         count
     }
 }

@@ -8,7 +8,7 @@ use quorate_log::ShardState;
 
 /// Replaying this much log at startup is always acceptable.
 const REPLAY_BYTES_MAX: u64 = 16 << 20;
-/// The same for the time of the replay.
+/// A replay that takes no longer than this is always acceptable.
 const REPLAY_TIME_MAX: Duration = Duration::from_secs(1);
 /// A snapshot is written at about this many bytes per second.
 const SNAPSHOT_RATE: u64 = 200 << 20;
@@ -17,6 +17,8 @@ const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// This many archived entries are retained too, because their last batch proves that the log continues the
 /// archive.
 const ARCHIVED_ENTRIES_KEPT: u64 = 8;
+/// The bytes counted per entry, in addition to its payload.
+const ENTRY_OVERHEAD_BYTES: u64 = 64;
 
 /// What some entries have cost.
 #[derive(Debug, Clone, Copy, Default)]
@@ -27,17 +29,25 @@ pub(super) struct Work {
     pub(super) added_bytes: u64,
 }
 
+/// A checkpoint in the retained log.
+struct Mark {
+    index: u64,
+    /// [`LogGrowth::total`] after that entry.
+    total: u64,
+}
+
 /// Tracks the growth of the log, to decide when a snapshot is due and what may be purged.
 #[derive(Default)]
 pub(super) struct LogGrowth {
+    /// The bytes of all entries applied since the start, or since a snapshot was installed.
     pub(super) total: u64,
+    /// `total` at the start of the last complete snapshot.
     pub(super) at_snapshot: u64,
     pub(super) last_snapshot_bytes: u64,
     /// The work since the start of the last complete snapshot, which a restart would repeat.
     pub(super) unsaved: Work,
-    /// Checkpoints of (index, total bytes at that index), one per [`LogGrowth::STEP`] bytes of the retained
-    /// log.
-    marks: VecDeque<(u64, u64)>,
+    /// One checkpoint per [`LogGrowth::STEP`] bytes of the retained log, oldest first.
+    marks: VecDeque<Mark>,
     /// A snapshot was requested and has not started. Only an injected bug reads this.
     pub(super) requested: bool,
     /// The other voters are being asked whether a snapshot may start.
@@ -63,11 +73,14 @@ impl LogGrowth {
         Self { last_snapshot_bytes, covered, ..Self::default() }
     }
 
+    /// Records an applied entry with a payload of `bytes`.
     pub(super) fn add(&mut self, index: u64, bytes: u64) {
-        self.total += bytes + 64;
-        self.unsaved.added_bytes = self.unsaved.added_bytes.saturating_add(bytes + 64);
-        if self.marks.back().is_none_or(|m| self.total - m.1 >= Self::STEP) {
-            self.marks.push_back((index, self.total));
+        let bytes = bytes + ENTRY_OVERHEAD_BYTES;
+        self.total += bytes;
+        self.unsaved.added_bytes = self.unsaved.added_bytes.saturating_add(bytes);
+
+        if self.marks.back().is_none_or(|mark| self.total - mark.total >= Self::STEP) {
+            self.marks.push_back(Mark { index, total: self.total });
         }
     }
 
@@ -79,7 +92,8 @@ impl LogGrowth {
 
     /// Records a snapshot of `bytes`, which has begun after this much work and log.
     pub(super) fn saved(&mut self, bytes: u64, work: Work, total: u64) {
-        (self.last_snapshot_bytes, self.at_snapshot) = (bytes, total.min(self.total));
+        self.last_snapshot_bytes = bytes;
+        self.at_snapshot = total.min(self.total);
         self.unsaved.time = self.unsaved.time.saturating_sub(work.time);
         self.unsaved.added_bytes = self.unsaved.added_bytes.saturating_sub(work.added_bytes);
     }
@@ -93,16 +107,17 @@ impl LogGrowth {
 
     /// The last index that is more than `keep` bytes before the end of the log.
     pub(super) fn purgeable(&self, keep: u64, log: ShardState) -> Option<u64> {
-        let older = self.marks.partition_point(|(_, total)| total.saturating_add(keep) < self.total);
+        let older = self.marks.partition_point(|mark| mark.total.saturating_add(keep) < self.total);
         if let Some(mark) = older.checked_sub(1) {
-            return Some(self.marks[mark].0);
+            return Some(self.marks[mark].index);
         }
 
         // The entries before the first mark are from an earlier run, and only their total size is known. They
         // may differ in size, so this takes a part of the surplus, and a later call takes more.
-        let [purged, last] = [log.purged, log.last].map(|entry| entry.map_or(0, |(index, _)| index));
-        let (end, marked_bytes) =
-            self.marks.front().map_or((last, 0), |(index, total)| (*index, self.total - total));
+        let purged = log.purged.map_or(0, |(index, _)| index);
+        let last = log.last.map_or(0, |(index, _)| index);
+        let end = self.marks.front().map_or(last, |first| first.index);
+        let marked_bytes = self.marks.front().map_or(0, |first| self.total - first.total);
         let unmarked_bytes = log.bytes.saturating_sub(marked_bytes).max(1);
         let surplus = log.bytes.saturating_sub(keep).min(unmarked_bytes) / 4;
         let count = u128::from(end.saturating_sub(purged)) * u128::from(surplus) / u128::from(unmarked_bytes);
@@ -112,9 +127,12 @@ impl LogGrowth {
     /// The index up to which a shard purges for the sake of other shards. It spares the entries that are
     /// about to be archived.
     pub(super) fn limit_for_archiver(&self, covered: u64) -> u64 {
-        let followed = self.archiver_position.filter(|(_, at)| at.elapsed() < ARCHIVER_TIMEOUT);
-        followed
-            .map_or(covered, |(index, _)| self.before_archived(index).max(self.damaged_until).min(covered))
+        match self.archiver_position {
+            Some((index, at)) if at.elapsed() < ARCHIVER_TIMEOUT => {
+                self.before_archived(index).max(self.damaged_until).min(covered)
+            }
+            _ => covered,
+        }
     }
 
     /// The last entry that may be purged if the archive ends at `index`. Where a snapshot ends, its digest
@@ -125,14 +143,14 @@ impl LogGrowth {
 
     /// Records that the log was purged up to `upto`.
     pub(super) fn purged(&mut self, upto: u64) {
-        let gone = self.marks.partition_point(|(index, _)| *index <= upto);
+        let gone = self.marks.partition_point(|mark| mark.index <= upto);
         self.marks.drain(..gone);
     }
 
     /// The bytes of log after `index`, accurate to one [`LogGrowth::STEP`].
     pub(super) fn since(&self, index: u64) -> u64 {
-        let next = self.marks.partition_point(|(at, _)| *at <= index);
-        self.marks.get(next).map_or(0, |(_, total)| self.total - total)
+        let next = self.marks.partition_point(|mark| mark.index <= index);
+        self.marks.get(next).map_or(0, |mark| self.total - mark.total)
     }
 }
 

@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_log::ControlFileCheck;
 use tokio::sync::oneshot;
 
@@ -28,21 +28,19 @@ impl Replica {
         }
     }
 
+    /// Whether a file is certainly missing, or has fewer than `bytes`.
     async fn is_shorter_than(&self, path: &Path, bytes: u64) -> bool {
-        bytes > 0
-            && !is_injected(Bug::ScrubberSkipsMissingFiles)
-            && self.read_back(path, bytes - 1, 1).await.is_some_and(|last| last.is_empty())
+        inject!(ScrubberSkipsMissingFiles => return false);
+        bytes > 0 && self.read_back(path, bytes - 1, 1).await.is_some_and(|last| last.is_empty())
     }
 
     /// The last segment of the node's log that is missing or too short.
     pub async fn missing_segment(&self) -> Option<DamagedFile> {
         let log = self.consensus().log();
         for segment in log.segment_checks().into_iter().rev() {
+            let is_short = self.is_shorter_than(segment.path(), segment.file_bytes()).await;
             // Log compaction may remove the file meanwhile, and a shutdown truncates it.
-            if self.is_shorter_than(segment.path(), segment.file_bytes()).await
-                && log.has_segment(segment.path())
-                && log.is_writable()
-            {
+            if is_short && log.has_segment(segment.path()) && log.is_writable() {
                 return Some(DamagedFile::Segment(segment.path().clone()));
             }
         }
@@ -57,6 +55,7 @@ impl Replica {
         (is_short && !self.is_replaced(&damaged) && self.snapshots_in_progress() == 0).then_some(damaged)
     }
 
+    /// Whether a control file fails its checksums three times in a row.
     async fn is_damaged(&self, file: &ControlFileCheck) -> bool {
         // A read that overlaps a write may see a part of it.
         for _ in 0..3 {
@@ -73,14 +72,15 @@ impl Replica {
     /// # Errors
     /// If that fails, or the data directory no longer belongs to this process.
     pub async fn scrub_control_files(&self, verifies: bool) -> io::Result<()> {
-        let (identity, log) = (self.consensus().identity.clone(), self.consensus().log());
+        let identity = self.consensus().identity.clone();
         let executor = self.shared.inner.borrow().options.executor.clone();
         let integrity = identity.integrity().clone();
         on_executor(&*executor, move || identity.scrub()).await?;
+
+        let log = self.consensus().log();
         for file in log.control_file_checks() {
-            if self.is_shorter_than(file.path(), file.bytes() as u64).await
-                || verifies && self.is_damaged(&file).await
-            {
+            let is_short = self.is_shorter_than(file.path(), file.bytes() as u64).await;
+            if is_short || (verifies && self.is_damaged(&file).await) {
                 durable(|done| log.rewrite_control_files(done)).await?;
                 let damage = format_args!("{} is missing or damaged", file.path().display());
                 integrity.repaired(damage, "it was written again from memory");

@@ -22,8 +22,8 @@ const GAIN_PERCENT: u64 = 85;
 
 /// The threads of a node that can execute commands.
 pub trait Cores {
-    /// As [`Workers::run`]. The calling thread takes part. `entry` is the entry that the tasks belong to, for
-    /// crash reports.
+    /// Calls `task` with each number below `tasks`, on several threads. The calling thread takes part.
+    /// `entry` is the entry that the tasks belong to, for crash reports.
     fn run(&self, entry: Option<EntryId>, tasks: usize, task: &(dyn Fn(usize) + Sync));
 
     /// Whether cheap commands run in parallel too. For tests.
@@ -47,7 +47,7 @@ impl CostEstimate {
     /// Starts to measure one entry or one batch of reads.
     pub(super) fn begin<'a>(&mut self, cores: &'a dyn Cores, entry: Option<EntryId>) -> Attempt<'a> {
         let run_min = if cores.is_forced() { Some(2) } else { self.run_min() };
-        Attempt { cores, entry, run_min, begun: Instant::now(), results: Cell::default() }
+        Attempt { cores, entry, run_min, begun: Instant::now(), used: Cell::new(0), discarded: Cell::new(0) }
     }
 
     /// The length of the shortest run that pays, if any does.
@@ -61,9 +61,11 @@ impl CostEstimate {
     /// Ends the measurement of `commands` commands.
     pub(super) fn end(&mut self, attempt: &Attempt<'_>, commands: u64) {
         let elapsed_ns = attempt.begun.elapsed().as_nanos() as u64;
-        match attempt.results.get() {
-            (0, 0) => self.record(elapsed_ns, commands),
-            _ => self.adapt(self.is_gain(elapsed_ns, commands)),
+        let was_serial = attempt.used.get() == 0 && attempt.discarded.get() == 0;
+        if was_serial {
+            self.record(elapsed_ns, commands);
+        } else {
+            self.adapt(self.is_gain(elapsed_ns, commands));
         }
     }
 
@@ -73,19 +75,25 @@ impl CostEstimate {
         elapsed_ns / commands.max(1) * 100 <= self.ns / self.commands.max(1) * GAIN_PERCENT
     }
 
+    /// Records a serial execution.
     fn record(&mut self, ns: u64, commands: u64) {
         if commands > 0 {
-            (self.ns, self.commands) = (self.ns / 2 + ns, self.commands / 2 + commands);
+            self.ns = self.ns / 2 + ns;
+            self.commands = self.commands / 2 + commands;
         }
     }
 
     /// Backs off exponentially while attempts gain nothing.
     fn adapt(&mut self, has_gained: bool) {
-        self.streak = if has_gained { (self.streak + 1) % STREAK_MAX } else { 0 };
-        (self.pause, self.backoff) = match has_gained {
-            true => (u32::from(self.streak == 0), self.backoff / 4),
-            false => (self.backoff, (self.backoff * 2 + 1).min(BACKOFF_MAX)),
-        };
+        if has_gained {
+            self.streak = (self.streak + 1) % STREAK_MAX;
+            self.pause = u32::from(self.streak == 0);
+            self.backoff /= 4;
+        } else {
+            self.streak = 0;
+            self.pause = self.backoff;
+            self.backoff = (self.backoff * 2 + 1).min(BACKOFF_MAX);
+        }
     }
 }
 
@@ -95,8 +103,9 @@ pub(super) struct Attempt<'a> {
     entry: Option<EntryId>,
     run_min: Option<usize>,
     begun: Instant,
-    /// The numbers of used and discarded results.
-    results: Cell<(u64, u64)>,
+    /// The numbers of parallel results that were used and that were discarded.
+    used: Cell<u64>,
+    discarded: Cell<u64>,
 }
 
 impl Attempt<'_> {
@@ -107,7 +116,7 @@ impl Attempt<'_> {
 
     /// The number of commands whose result came from a parallel phase.
     pub(super) fn parallel_commands(&self) -> u64 {
-        self.results.get().0
+        self.used.get()
     }
 }
 
@@ -125,8 +134,8 @@ impl Workers for Attempt<'_> {
     }
 
     fn report(&self, used: usize, discarded: usize) {
-        let before = self.results.get();
-        self.results.set((before.0 + used as u64, before.1 + discarded as u64));
+        self.used.update(|before| before + used as u64);
+        self.discarded.update(|before| before + discarded as u64);
     }
 }
 

@@ -4,27 +4,28 @@ use bytes::Bytes;
 use quorate_keyspace::{Keyspace, TxnId};
 
 use super::Replica;
-use crate::write::outbox::Failure;
+use crate::write::failure::Failure;
 use crate::write::prepared::WaitingClients;
 
 impl Replica {
     /// Registers the clients that get the replies when a transaction's prepared `commands` run.
     pub fn await_prepared(&self, tid: TxnId, commands: Bytes, clients: WaitingClients) {
-        self.shared.inner.borrow_mut().outbox.prepared.0.insert(tid, (commands, clients));
+        self.shared.inner.borrow_mut().outbox.prepared.insert(tid, commands, clients);
     }
 
-    /// Forgets those clients, and writes no reply.
+    /// Forgets the clients of a prepared transaction, and writes no reply.
     pub fn forget_prepared(&self, tid: TxnId) {
-        self.shared.inner.borrow_mut().outbox.prepared.0.remove(&tid);
+        self.shared.inner.borrow_mut().outbox.prepared.remove(tid);
     }
 
-    /// Forgets those clients, and replies `UNKNOWN` to each command without a reply.
+    /// Forgets the clients of a prepared transaction, and replies `UNKNOWN` to each command without a reply.
     pub fn fail_prepared(&self, tid: TxnId) {
-        let waiting = self.shared.inner.borrow_mut().outbox.prepared.0.remove(&tid);
+        let waiting = self.shared.inner.borrow_mut().outbox.prepared.remove(tid);
         let index = self.with_keyspace(Keyspace::index);
-        for (client, expected) in waiting.into_iter().flat_map(|(_, clients)| clients) {
-            (0..expected)
-                .for_each(|_| client.write_reply(index, &mut |reply| reply.error(&Failure::Unknown.error())));
+        for (client, expected) in waiting {
+            for _ in 0..expected {
+                client.write_reply(index, &mut |reply| reply.error(&Failure::Unknown.error()));
+            }
         }
     }
 }

@@ -5,7 +5,7 @@
 //! the ones before it.
 
 use quorate_env::Queue;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use super::Replica;
 use super::scrub::DamagedFile;
@@ -18,18 +18,24 @@ impl Replica {
     /// Restores the damaged records of a segment if this node retains log. Returns whether the segment is
     /// intact again.
     pub async fn repair_retained(&self, damaged: &DamagedFile) -> bool {
+        inject!(BacklogBlocksRepair => return false);
         let DamagedFile::Segment(path) = damaged else { return false };
-        if self.retention_floor() == u64::MAX || is_injected(Bug::BacklogBlocksRepair) {
+        if self.retention_floor() == u64::MAX {
             return false;
         }
+
         let consensus = self.consensus();
-        let (log, disk) = (consensus.log(), &*consensus.env.disk);
+        let log = consensus.log();
+        let disk = &*consensus.env.disk;
         // This node is among them: it may still have the entry in memory.
         let members = Vec::from_iter(consensus.view().members.into_values().map(|member| member.bus));
+
         log.end_segment(path);
         if durable(|done| log.sync(done)).await.is_err() {
             return false;
         }
+
+        // Each pass finds the first damaged record, and restores it from a member.
         for patches in 0..=PATCHES_MAX {
             let Some(mut check) = log.segment_checks().into_iter().find(|check| check.path() == path) else {
                 break;
@@ -37,6 +43,7 @@ impl Replica {
             if self.verify(path, check.bytes(), u64::MAX, |bytes| check.check(bytes)).await {
                 return patches > 0;
             }
+
             let Ok(Some(remedy)) = check.damage().remedy(disk) else { break };
             let Some(patch) = consensus.peers.dialer.find_patch(&members, remedy).await else { break };
             // This queue also recycles segments, so the bytes cannot reach a file that has become another
@@ -50,10 +57,11 @@ impl Replica {
 
     /// Lets log compaction remove a damaged segment. A node that needs its entries gets a snapshot.
     pub fn end_retention_of(&self, damaged: &DamagedFile) {
+        inject!(BacklogBlocksRepair => return);
+
         let consensus = self.consensus();
         if let DamagedFile::Segment(path) = damaged
             && let Some(last) = consensus.log().last_index_in(consensus.shard(), path)
-            && !is_injected(Bug::BacklogBlocksRepair)
         {
             self.shared.inner.borrow_mut().growth.damaged_until = last;
         }

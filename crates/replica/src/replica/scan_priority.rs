@@ -22,6 +22,7 @@ impl Replica {
         if inner.snapshot_in_progress.is_none() && !inner.digests.is_busy() {
             return false;
         }
+
         let retained = inner.keyspace.retained().scans as u64;
         retained > RETAINED_BYTES_MIN && (inner.options.memory)().free.is_some_and(|free| retained / 2 > free)
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use tokio::sync::oneshot;
 
 use super::Replica;
@@ -47,14 +47,15 @@ impl Replica {
         for offset in (0..bytes).step_by(READ_BYTES) {
             let length = (bytes - offset).min(READ_BYTES as u64);
             let next = Instant::now() + Duration::from_secs_f64(length as f64 / rate as f64);
+
             let (tx, rx) = oneshot::channel();
-            consensus.env.disk.read_uncached(
-                path,
-                offset,
-                length as usize,
-                Box::new(|read| drop(tx.send(read))),
-            );
-            let Ok(Ok(read)) = rx.await else { return is_injected(Bug::ScrubberSkipsMissingFiles) };
+            let on_read = Box::new(|read| drop(tx.send(read)));
+            consensus.env.disk.read_uncached(path, offset, length as usize, on_read);
+            let Ok(Ok(read)) = rx.await else {
+                inject!(ScrubberSkipsMissingFiles => return true);
+                return false;
+            };
+
             consensus.identity.integrity().count_scrubbed(read.len());
             if read.len() as u64 != length || !check(&read) {
                 return false;
@@ -69,10 +70,9 @@ impl Replica {
         let log = self.consensus().log();
         for mut segment in log.segment_checks().into_iter().rev() {
             let path = segment.path().clone();
+            let is_intact = self.verify(&path, segment.bytes(), rate, |bytes| segment.check(bytes)).await;
             // Log compaction may remove or recycle the file meanwhile.
-            if !self.verify(&path, segment.bytes(), rate, |bytes| segment.check(bytes)).await
-                && log.has_segment(&path)
-            {
+            if !is_intact && log.has_segment(&path) {
                 return Some(DamagedFile::Segment(path));
             }
         }
@@ -83,10 +83,15 @@ impl Replica {
     pub async fn scrub_snapshot(&self, rate: u64) -> Option<DamagedFile> {
         let (file, generation) = self.consensus().snapshots.expected_file()?;
         let mut verifier = Verifier::default();
-        let is_intact =
+        let has_valid_chunks =
             self.verify(&file.path, file.bytes, rate, |bytes| verifier.check(bytes).is_ok()).await;
+        if has_valid_chunks && verifier.finish().is_ok() {
+            return None;
+        }
+
+        // A newer snapshot may have replaced the file meanwhile.
         let damaged = DamagedFile::Snapshot(file.path, generation);
-        (!(is_intact && verifier.finish().is_ok() || self.is_replaced(&damaged))).then_some(damaged)
+        (!self.is_replaced(&damaged)).then_some(damaged)
     }
 
     /// Whether the node no longer depends on a damaged file.
@@ -103,24 +108,34 @@ impl Replica {
     /// Takes the next step to replace a damaged file. For a segment, call it on the shard with the oldest
     /// entry in the log.
     pub fn replace(&self, damaged: &DamagedFile) {
-        let consensus = self.consensus();
         if self.snapshots_in_progress() > 0 {
             return;
         }
-        let DamagedFile::Segment(path) = damaged else {
-            if self.is_non_hosting() {
-                let snapshots = consensus.snapshots.clone();
-                tokio::task::spawn_local(async move { snapshots.rewrite_metadata_only().await });
-            }
-            let _retried_later = self.snapshot();
-            return;
-        };
+        match damaged {
+            DamagedFile::Snapshot(..) => self.replace_snapshot(),
+            DamagedFile::Segment(path) => self.remove_segment(path),
+        }
+    }
+
+    fn replace_snapshot(&self) {
+        if self.is_non_hosting() {
+            let snapshots = self.consensus().snapshots.clone();
+            tokio::task::spawn_local(async move { snapshots.rewrite_metadata_only().await });
+        }
+        let _retried_later = self.snapshot();
+    }
+
+    /// Takes the next step towards a log without this segment.
+    fn remove_segment(&self, path: &Path) {
+        let consensus = self.consensus();
         consensus.log().end_segment(path);
+
         // openraft does not purge entries that it is sending, and it can never finish sending a damaged one.
         let covered = self.shared.inner.borrow().growth.covered;
         for (id, _) in consensus.view().matched.into_iter().filter(|(_, matched)| *matched < covered) {
             consensus.peers.close_replication(id);
         }
+
         self.compact_whole_log();
     }
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::{Bug, inject, is_injected};
 
 use super::{Inner, Replica};
 use crate::disk_space::{DiskPressure, DiskVerdict};
@@ -24,15 +24,19 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Whether a snapshot may wait for its turn. The log has `grown` by this many bytes, of which `due` trigger a
 /// snapshot.
 fn may_wait(grown: u64, due: u64, free_bytes: Option<u64>) -> bool {
-    due >= TURN_BYTES_MIN
-        && (grown / 2 < due || is_injected(Bug::SnapshotWaitsForever))
-        // The disk must hold the additional log and the snapshot, with a margin.
-        && free_bytes.is_none_or(|free| free / 8 > due)
+    // The disk must hold the additional log and the snapshot, with a margin.
+    let has_room = free_bytes.is_none_or(|free| free / 8 > due);
+    if due < TURN_BYTES_MIN || !has_room {
+        return false;
+    }
+
+    inject!(SnapshotWaitsForever => return true);
+    grown / 2 < due
 }
 
 /// Whether another voter goes before this one. Of those that wait, the one with the lowest ID does.
 fn goes_first((other, phase): (NodeId, SnapshotPhase), me: NodeId) -> bool {
-    phase == SnapshotPhase::Writing || phase == SnapshotPhase::Waiting && other < me
+    phase == SnapshotPhase::Writing || (phase == SnapshotPhase::Waiting && other < me)
 }
 
 /// How close the replay after a crash is to `replay-time-max`.
@@ -68,9 +72,10 @@ impl Inner {
             && change > (self.growth.last_snapshot_bytes / 4).max(1 << 20)
     }
 
+    /// How urgently the time of a replay calls for a snapshot.
     fn replay_urgency(&self) -> Urgency {
         let limit = (self.options.limits)().replay_time_max;
-        // See `log_bytes_due`.
+        // A snapshot that is being sent to a follower must not be superseded again and again.
         let limit = if self.snapshots.is_sending() { limit * 4 } else { limit };
         match self.growth.unsaved.time {
             time if limit.is_zero() || time < limit / 2 => Urgency::None,
@@ -79,6 +84,21 @@ impl Inner {
         }
     }
 
+    /// Whether a snapshot is being written or fsynced.
+    fn is_writing_snapshot(&self) -> bool {
+        inject!(SnapshotRequestedOnce => return self.snapshot_in_progress.is_some());
+        self.snapshot_in_progress.is_some() || self.syncing > 0
+    }
+
+    /// Whether this replica may ask openraft for a snapshot that is due.
+    fn may_request_snapshot(&self, disk: DiskVerdict) -> bool {
+        if is_injected(Bug::SnapshotRequestedOnce) && self.growth.requested {
+            return false;
+        }
+        self.non_hosting.is_none() && self.may_try_snapshot(disk)
+    }
+
+    /// Whether a snapshot that is due may wait for those of the other voters.
     fn may_wait_for_turn(&self, grown: u64, due: u64, urgency: Urgency, disk: DiskVerdict) -> bool {
         let is_brief = grown < due && self.growth.last_snapshot_bytes < TURN_BYTES_MIN;
         urgency < Urgency::Overdue
@@ -93,15 +113,14 @@ impl Replica {
     /// it finishes a snapshot.
     pub(super) fn schedule_snapshot(&self, inner: &mut Inner, has_turn: bool) {
         let consensus = &self.shared.consensus;
-        let (disk, grown) = (consensus.local_disk().verdict(), inner.growth.total - inner.growth.at_snapshot);
+        let disk = consensus.local_disk().verdict();
+        let grown = inner.growth.total - inner.growth.at_snapshot;
         let due = inner.log_bytes_due(disk);
         let urgency = inner.replay_urgency();
-        let is_due = (grown >= due || urgency > Urgency::None || inner.would_relieve(disk))
-            && inner.non_hosting.is_none()
-            && !(inner.growth.requested && is_injected(Bug::SnapshotRequestedOnce))
-            && inner.may_try_snapshot(disk);
-        let is_syncing = inner.syncing > 0 && !is_injected(Bug::SnapshotRequestedOnce);
-        let phase = if inner.snapshot_in_progress.is_some() || is_syncing {
+        let is_wanted = grown >= due || urgency > Urgency::None || inner.would_relieve(disk);
+        let is_due = is_wanted && inner.may_request_snapshot(disk);
+
+        let phase = if inner.is_writing_snapshot() {
             SnapshotPhase::Writing
         } else if !is_due {
             SnapshotPhase::Idle
@@ -118,21 +137,29 @@ impl Replica {
         *consensus.snapshot_phase.lock().expect("not poisoned") = phase;
     }
 
+    /// Starts the snapshot unless another voter goes first. A learner asks no one.
     async fn ask_for_turn(self) {
         let consensus = &self.shared.consensus;
-        let (me, voters) = (consensus.identity.node_id(), consensus.view().voters);
+        let me = consensus.identity.node_id();
+        let voters = consensus.view().voters;
         let others = voters.iter().filter(|id| **id != me && voters.contains(&me));
         let phases = join_all(others.map(|id| phase_of(consensus, *id))).await;
+
         let mut inner = self.shared.inner.borrow_mut();
         inner.growth.asks_for_turn = false;
-        if !phases.into_iter().flatten().any(|other| goes_first(other, me))
-            || is_injected(Bug::SnapshotIgnoresTurn)
-        {
+        if has_turn(phases, me) {
             self.schedule_snapshot(&mut inner, true);
         }
     }
 }
 
+/// Whether none of the other voters that have reported their phase goes first.
+fn has_turn(phases: Vec<Option<(NodeId, SnapshotPhase)>>, me: NodeId) -> bool {
+    inject!(SnapshotIgnoresTurn => return true);
+    !phases.into_iter().flatten().any(|other| goes_first(other, me))
+}
+
+/// Asks a voter whether it writes a snapshot or waits for its turn.
 async fn phase_of(consensus: &Consensus, id: NodeId) -> Option<(NodeId, SnapshotPhase)> {
     let limit = consensus.request_timeout(id, REQUEST_TIMEOUT);
     // An older binary would close the connection (R86). After the probe, the version is that of the peer's
@@ -141,6 +168,7 @@ async fn phase_of(consensus: &Consensus, id: NodeId) -> Option<(NodeId, Snapshot
     if consensus.identity.max_level_of(id) < SINCE_LEVEL {
         return None;
     }
+
     match consensus.call(id, Request::SnapshotPhase, limit).await {
         Ok(Response::SnapshotPhase(phase)) => Some((id, phase)),
         _ => None,

@@ -38,9 +38,11 @@ impl StallDetector {
         let now = Instant::now();
         let waited = now - self.since;
         if log.bytes_pending == 0 || log.groups != self.groups {
-            (self.groups, self.since) = (log.groups, now);
+            self.groups = log.groups;
+            self.since = now;
             return std::mem::take(&mut self.reported).then_some(Notice::DiskDone(waited));
         }
+
         if waited < DISK_STALL_THRESHOLD || self.reported {
             return None;
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::clock;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::Keyspace;
 
 use super::Replica;
@@ -27,25 +27,29 @@ impl Replica {
         loop {
             let view = self.consensus().view();
             if self.consensus().identity.is_shard_zero() {
-                join_all(data_voters(&view).map(|id| self.fetch_metadata(id)))
-                    .await
-                    .into_iter()
-                    .collect::<io::Result<()>>()?;
+                for fetched in join_all(data_voters(&view).map(|id| self.fetch_metadata(id))).await {
+                    fetched?;
+                }
             }
+
             let covered = self.shared.inner.borrow().growth.covered;
             if covered > view.purged {
                 self.consensus().purge(covered.min(self.purgeable_index(&view).await));
             }
+
             clock::sleep(POLL_INTERVAL).await;
         }
     }
 
+    /// Installs the settings and users of node `id`, if they are newer than this witness's.
     async fn fetch_metadata(&self, id: NodeId) -> io::Result<()> {
-        let (consensus, known) = (self.consensus(), &self.shared.metadata_index);
-        let answer = consensus
-            .call(id, Request::Metadata(known.get()), consensus.request_timeout(id, REQUEST_TIMEOUT))
-            .await;
+        let consensus = self.consensus();
+        let known = &self.shared.metadata_index;
+        let limit = consensus.request_timeout(id, REQUEST_TIMEOUT);
+        let answer = consensus.call(id, Request::Metadata(known.get()), limit).await;
         let Ok(Response::Metadata(index, snapshot)) = answer else { return Ok(()) };
+
+        // Another node may have responded meanwhile.
         if let Some(snapshot) = snapshot.filter(|_| index > known.get()) {
             let state = Keyspace::from_snapshot(&snapshot).map_err(io::Error::other)?;
             let mut inner = self.shared.inner.borrow_mut();
@@ -60,18 +64,24 @@ impl Replica {
     /// any of them has.
     async fn purgeable_index(&self, view: &RaftView) -> u64 {
         let consensus = self.consensus();
-        let has = async |id| {
-            let applied = consensus.probe(id).await.ok()?.applied;
-            Some(
-                applied
-                    .min(consensus.sync_on(id, consensus.request_timeout(id, REQUEST_TIMEOUT)).await.ok()?),
-            )
-        };
-        let have = join_all(data_voters(view).map(has)).await.into_iter();
-        let is_full = consensus.log.stats().bytes_on_disk
-            > self.shared.inner.borrow().options.follower_log_max
+        let durable = join_all(data_voters(view).map(|id| self.durable_index_of(id))).await;
+
+        // A voter that does not respond counts as having nothing.
+        let indexes = durable.into_iter().map(|index| index.unwrap_or(0));
+        inject!(WitnessCompactsEarly => return indexes.max().unwrap_or(0));
+
+        let log_bytes_max = self.shared.inner.borrow().options.follower_log_max;
+        let is_full = consensus.log.stats().bytes_on_disk > log_bytes_max
             || consensus.disk_space().is_some_and(|room| room.is_short);
-        let upto = if is_full || is_injected(Bug::WitnessCompactsEarly) { have.max() } else { have.min() };
-        upto.flatten().unwrap_or(0)
+        let upto = if is_full { indexes.max() } else { indexes.min() };
+        upto.unwrap_or(0)
+    }
+
+    /// The last index that node `id` has both applied and fsynced. `None` if it does not respond.
+    async fn durable_index_of(&self, id: NodeId) -> Option<u64> {
+        let consensus = self.consensus();
+        let applied = consensus.probe(id).await.ok()?.applied;
+        let synced = consensus.sync_on(id, consensus.request_timeout(id, REQUEST_TIMEOUT)).await.ok()?;
+        Some(applied.min(synced))
     }
 }

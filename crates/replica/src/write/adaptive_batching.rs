@@ -43,8 +43,9 @@ impl Default for BatchPacer {
 
 /// A wait for returning clients.
 struct Wait {
-    /// The number of replies sent, and the number of commands in the open batch at that time.
+    /// The number of replies sent.
     answered: usize,
+    /// The number of commands in the open batch at that time.
     before: usize,
     /// The wait ends when the open batch has this many commands.
     goal: usize,
@@ -54,7 +55,23 @@ struct Wait {
     /// The number of commands at the last check, and since when it has been unchanged.
     gathered: usize,
     since: Instant,
+    /// `turns` at `since`.
     turns_then: usize,
+}
+
+impl Wait {
+    /// Whether commands still arrive, and the wait is within its limit.
+    fn is_promising(&mut self, gathered: usize) -> bool {
+        let now = Instant::now();
+        if gathered > self.gathered {
+            self.gathered = gathered;
+            self.since = now;
+            self.turns_then = self.turns;
+        }
+
+        let stands_still = now == self.since && self.turns >= self.turns_then + YIELDS_MAX_FROZEN_CLOCK;
+        !stands_still && now - self.since < GAP && now - self.began < LIMIT
+    }
 }
 
 impl BatchPacer {
@@ -63,12 +80,21 @@ impl BatchPacer {
         let now = Instant::now();
         if answered > 0 {
             let goal = gathered + (answered * self.returning / 1000).max(1);
-            let (before, began, since) = (gathered, now, now);
-            self.wait =
-                Some(Wait { answered, before, goal, began, turns: 0, turns_then: 0, gathered, since });
+            self.wait = Some(Wait {
+                answered,
+                before: gathered,
+                goal,
+                began: now,
+                turns: 0,
+                gathered,
+                since: now,
+                turns_then: 0,
+            });
         } else if let Some(wait) = &mut self.wait {
             // A client has returned after the last gap ended.
-            (wait.turns, wait.since, wait.turns_then) = (YIELDS_MIN, now, YIELDS_MIN);
+            wait.turns = YIELDS_MIN;
+            wait.turns_then = YIELDS_MIN;
+            wait.since = now;
             if now - wait.began > EXPECTATION {
                 self.end(gathered);
             }
@@ -87,16 +113,11 @@ impl BatchPacer {
         if wait.turns <= YIELDS_MIN {
             return true;
         }
-        if gathered < wait.goal && wait.turns < YIELDS_MAX {
-            let now = Instant::now();
-            if gathered > wait.gathered {
-                (wait.gathered, wait.since, wait.turns_then) = (gathered, now, wait.turns);
-            }
-            let stands_still = now == wait.since && wait.turns >= wait.turns_then + YIELDS_MAX_FROZEN_CLOCK;
-            if !stands_still && now - wait.since < GAP && now - wait.began < LIMIT {
-                return true;
-            }
+        if gathered < wait.goal && wait.turns < YIELDS_MAX && wait.is_promising(gathered) {
+            return true;
         }
+
+        // With an empty batch there is nothing to send, so the clients are still expected.
         if gathered > 0 {
             self.end(gathered);
         }

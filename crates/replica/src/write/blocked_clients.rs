@@ -11,12 +11,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_keyspace::{BlockedId, Reply, UnblockReason};
+use quorate_keyspace::{BlockedId, Reply, ReplyFormat, UnblockReason};
 use quorate_resp::Protocol;
 
-use super::outbox::Failure;
+use super::failure::Failure;
 use crate::client::Client;
-use quorate_keyspace::ReplyFormat;
 
 /// The delay before retrying an unblock request that could not be queued or has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -42,7 +41,9 @@ type Failed = Rc<RefCell<Vec<BlockedId>>>;
 #[derive(Default)]
 pub(crate) struct BlockedClientTable {
     open: BTreeMap<BlockedId, BlockedCommand>,
+    /// The `timer` of each command that has one, earliest first.
     timers: BTreeSet<(Instant, BlockedId)>,
+    /// The commands whose unblock request has failed.
     failed: Failed,
     /// The commands for which data is ready to be fetched.
     ready: Vec<BlockedId>,
@@ -56,15 +57,23 @@ impl BlockedClientTable {
         let now = Instant::now();
         // Without a client, unblock the command as soon as possible. It consumes nothing unless it is served
         // first.
-        let ends = client
-            .as_ref()
-            .map_or(Some(UnblockReason::Timeout), |client| client.on_block(id, timeout_ms > 0));
-        let release = ends.or((timeout_ms > 0).then_some(UnblockReason::Timeout));
-        let timer = ends.map(|_| now).or_else(|| client.as_ref()?.deadline(timeout_ms));
-        let open =
-            BlockedCommand { client, release, timer, is_ending: ends.is_some(), is_fetching: Rc::default() };
-        self.open.insert(id, open);
-        self.timers.extend(timer.map(|at| (at, id)));
+        let ends_at_once = match &client {
+            Some(client) => client.on_block(id, timeout_ms > 0),
+            None => Some(UnblockReason::Timeout),
+        };
+        let is_ending = ends_at_once.is_some();
+        let release = ends_at_once.or((timeout_ms > 0).then_some(UnblockReason::Timeout));
+        let timer = if is_ending {
+            Some(now)
+        } else {
+            client.as_ref().and_then(|client| client.deadline(timeout_ms))
+        };
+
+        self.open
+            .insert(id, BlockedCommand { client, release, timer, is_ending, is_fetching: Rc::default() });
+        if let Some(at) = timer {
+            self.timers.insert((at, id));
+        }
     }
 
     /// Whether this command is known to be blocked.
@@ -82,6 +91,7 @@ impl BlockedClientTable {
             }
             return;
         };
+
         let mut is_answered = false;
         client.write(&mut |reply| is_answered = run(reply));
         if is_answered {
@@ -99,6 +109,7 @@ impl BlockedClientTable {
         if !is_ending {
             return client;
         }
+
         client?.write_reply(index, &mut |reply| match release.and_then(UnblockReason::error) {
             Some(error) => reply.error(&error),
             None => reply.null_array(),
@@ -122,8 +133,12 @@ impl BlockedClientTable {
     pub(crate) fn fetch(&mut self, mut ask: impl FnMut(Rc<dyn Client>, BlockedId) -> bool) {
         for id in std::mem::take(&mut self.ready) {
             let Some(open) = self.open.get(&id) else { continue };
-            let (is_under_way, failed) = (open.is_fetching.clone(), self.failed_fetches.clone());
-            let request = RequestClient { id, failed, is_pending: is_under_way, answer: RefCell::default() };
+            let request = RequestClient {
+                id,
+                failed: self.failed_fetches.clone(),
+                is_pending: open.is_fetching.clone(),
+                answer: RefCell::default(),
+            };
             if open.is_ending || !ask(Rc::new(request), id) {
                 open.is_fetching.set(false);
                 self.failed_fetches.borrow_mut().push(id);
@@ -148,7 +163,9 @@ impl BlockedClientTable {
     /// Unblocks all commands soon.
     pub(crate) fn release_all(&mut self, release: UnblockReason) {
         let ids: Vec<_> = self.open.keys().copied().collect();
-        ids.into_iter().for_each(|id| self.release(id, release));
+        for id in ids {
+            self.release(id, release);
+        }
     }
 
     /// The number of blocked clients.
@@ -171,13 +188,18 @@ impl BlockedClientTable {
         while let Some((at, id)) = self.timers.first().copied()
             && at <= now
         {
-            let release = self.open.get(&id).and_then(|open| open.release).unwrap_or(UnblockReason::Timeout);
+            let mut release = UnblockReason::Timeout;
             if let Some(open) = self.open.get_mut(&id) {
                 open.is_ending = true;
+                release = open.release.unwrap_or(release);
             }
-            let (failed, is_under_way) = (self.failed.clone(), Rc::default());
-            let request =
-                Rc::new(RequestClient { id, failed, is_pending: is_under_way, answer: RefCell::default() });
+
+            let request = Rc::new(RequestClient {
+                id,
+                failed: self.failed.clone(),
+                is_pending: Rc::default(),
+                answer: RefCell::default(),
+            });
             match ask(request, id, release) {
                 // If the request fails later, it is retried then.
                 true => self.clear_timer(id),
@@ -192,6 +214,7 @@ impl BlockedClientTable {
         for id in self.failed_fetches.take() {
             self.mark_ready(id);
         }
+
         for id in self.failed.take() {
             let Some(open) = self.open.get_mut(&id) else { continue };
             if let Some(client) = open.client.take() {
@@ -213,6 +236,7 @@ impl BlockedClientTable {
             }
             self.forget(id);
         }
+
         for id in waiters {
             if !self.contains(id) {
                 self.block(id, None, 0);

@@ -1,4 +1,7 @@
 //! A compact in-memory encoding for sequences of commands.
+//!
+//! A command is its database, its number of arguments, and each argument with its length. Each number has 4
+//! bytes, in little-endian order.
 
 use std::collections::VecDeque;
 
@@ -46,9 +49,15 @@ pub(crate) fn iter(mut lines: &[u8]) -> impl Iterator<Item = (usize, Args<'_>)> 
 
 /// Whether `bytes` starts with a whole command that has a name. [`take`] panics otherwise.
 pub(crate) fn has_command(bytes: &[u8]) -> bool {
-    let length = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?) as usize);
-    let end = |count| (0..count).try_fold(8, |at, _| Some(at + 4 + length(at)?));
-    length(4).filter(|count| *count > 0).and_then(end).is_some_and(|end| end <= bytes.len())
+    let number_at = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?) as usize);
+    let Some(count @ 1..) = number_at(4) else { return false };
+
+    let mut end = 8;
+    for _ in 0..count {
+        let Some(length) = number_at(end) else { return false };
+        end += 4 + length;
+    }
+    end <= bytes.len()
 }
 
 /// A queue of commands. Its buffers are limited in size, because reallocating a huge one would block the
@@ -111,6 +120,7 @@ impl CommandBuffer {
             self.buffers.pop_front();
             self.taken = 0;
         }
+
         let first = self.buffers.front().expect("the caller knows the number of commands");
         let (db, args, rest) = take(&first[self.taken..]);
         self.taken = first.len() - rest.len();
@@ -171,7 +181,9 @@ pub(crate) fn first_keys(mut lines: &[u8]) -> impl Iterator<Item = (usize, &[u8]
         if lines.is_empty() {
             return None;
         }
-        let (db, count) = (take_len(&mut lines), take_len(&mut lines));
+
+        let db = take_len(&mut lines);
+        let count = take_len(&mut lines);
         let mut first = &[][..];
         for n in 0..count {
             let len = take_len(&mut lines);

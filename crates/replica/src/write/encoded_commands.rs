@@ -1,6 +1,6 @@
 //! Consecutive commands of one connection, which any thread can encode for the outbox.
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::batch::BatchBuilder;
 
 use super::command_buffer::{self, Args};
@@ -33,15 +33,21 @@ impl EncodedCommands {
             debug_assert!(self.writes.is_empty(), "the commands are all tied, or none is");
             let reads = std::mem::take(&mut self.reads);
             self.is_write.clear();
-            command_buffer::iter(&reads).for_each(|(db, args)| self.write_tied(user, db, &args));
+            for (db, args) in command_buffer::iter(&reads) {
+                self.write_tied(user, db, &args);
+            }
         }
         self.write_tied(user, db, args);
     }
 
+    /// Adds a write that runs only if the one before it has run.
     fn write_tied(&mut self, user: u64, db: usize, args: &[&[u8]]) {
-        let (at, is_first) = (self.writes.len(), self.writes.is_empty());
+        let at = self.writes.len();
+        let is_first = self.writes.is_empty();
         self.write(user, db, args);
-        if !is_first && !is_injected(Bug::RunIsNotTied) {
+
+        inject!(RunIsNotTied => return);
+        if !is_first {
             self.writes.follow(at);
         }
     }

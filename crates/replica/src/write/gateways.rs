@@ -27,6 +27,7 @@ impl GatewayMonitor {
 
     /// Returns the nodes in `waiting`, given as ID and start count, that are gone: they are not members,
     /// their processes have exited (`down`), or they have been silent for longer than `max_wait`.
+    /// `heard` has the last contact with each member.
     pub(crate) fn gone(
         &mut self,
         waiting: Vec<(NodeId, u64)>,
@@ -41,9 +42,11 @@ impl GatewayMonitor {
             Some(_) if down.contains(node) => true,
             Some(last) => now.duration_since(last.map_or(since, |last| last.max(since))) > max_wait,
         };
+
+        // A node that was just reported is left out, because the entry that drops its clients is on its way.
         self.asked.retain(|_, at| now.duration_since(*at) < RETRY_DELAY);
-        let gone = waiting.into_iter().filter(|(node, _)| is_gone(node));
-        let gone: Vec<_> = gone.filter(|(node, _)| !self.asked.contains_key(node)).collect();
+        let mut gone = waiting;
+        gone.retain(|(node, _)| is_gone(node) && !self.asked.contains_key(node));
         self.asked.extend(gone.iter().map(|(node, _)| (*node, now)));
         gone
     }

@@ -13,10 +13,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_keyspace::{EvictionPolicy, Keyspace, Reply, Victim, VictimSelector};
+use quorate_keyspace::{EvictionPolicy, Keyspace, Reply, ReplyFormat, Victim, VictimSelector};
 
 use crate::client::Client;
-use quorate_keyspace::ReplyFormat;
 
 /// The least time between two warnings while memory hovers at the limit.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -105,8 +104,10 @@ pub(crate) struct Evictor {
     pending: Rc<PendingEvictions>,
     /// Whether memory was short at the last check.
     was_short: bool,
-    /// Whether the log last said that memory is short, and otherwise when it said that it no longer is.
-    reported: (bool, Option<Instant>),
+    /// Whether the server log last said that memory is short.
+    is_reported_short: bool,
+    /// When the server log said that memory is no longer short, unless it has said the opposite since.
+    relief_reported_at: Option<Instant>,
     /// The keyspace's write count at the last check.
     seen_version: u64,
     /// The keys that the other regions must be asked about.
@@ -136,7 +137,8 @@ impl Evictor {
             retained: RetainedShare::new(total),
             pending: Rc::default(),
             was_short: false,
-            reported: (false, None),
+            is_reported_short: false,
+            relief_reported_at: None,
             seen_version: 0,
             candidates: Vec::new(),
             asked_bytes: 0,
@@ -155,36 +157,62 @@ impl Evictor {
         for (db, key) in self.pending.answered.take() {
             self.chooser.forget(db, &key);
         }
+
         let over = self.over(keyspace, memory);
         if !self.approved.is_empty() {
             let approved = std::mem::take(&mut self.approved);
             self.send_all(approved, &mut write);
         }
-        let mut frees = |lead: &mut Self| {
-            keyspace.policy() != EvictionPolicy::NoEviction
-                && (lead.evict(keyspace, share(keyspace, over, memory), memory, &mut write)
-                    || memory.elsewhere > 0)
-        };
-        let is_short = (over > 0 && !frees(self)) || memory.is_host_full;
+
+        let is_stuck = over > 0 && !self.make_room(keyspace, over, memory, &mut write);
+        let is_short = is_stuck || memory.is_host_full;
         self.seen_version = keyspace.version();
         self.was_short = is_short;
-        if is_short != self.reported.0 && self.reported.1.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
-            self.reported = (is_short, (!is_short).then(Instant::now));
-            match is_short {
-                true if memory.is_host_full => tracing::warn!(
-                    used = memory.used,
-                    "the host has little memory left: refusing commands that may need more memory"
-                ),
-                true => tracing::warn!(
-                    used = memory.used,
-                    maxmemory = memory.limit,
-                    "memory is above maxmemory and no key can be evicted: refusing commands that may need \
-                     more memory"
-                ),
-                false => tracing::info!("commands are no longer refused for lack of memory"),
-            }
-        }
+        self.report(is_short, memory);
         is_short
+    }
+
+    /// Evicts this shard's share of `over` bytes. Returns false if no shard can evict anything.
+    fn make_room(
+        &mut self,
+        keyspace: &Keyspace,
+        over: u64,
+        memory: &Memory,
+        write: &mut impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool,
+    ) -> bool {
+        if keyspace.policy() == EvictionPolicy::NoEviction {
+            return false;
+        }
+
+        let has_found = self.evict(keyspace, share(keyspace, over, memory), memory, write);
+        has_found || memory.elsewhere > 0
+    }
+
+    /// Logs when commands begin or cease to be refused.
+    #[inline]
+    fn report(&mut self, is_short: bool, memory: &Memory) {
+        if is_short == self.is_reported_short {
+            return;
+        }
+        if self.relief_reported_at.is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
+            return;
+        }
+
+        self.is_reported_short = is_short;
+        self.relief_reported_at = (!is_short).then(Instant::now);
+        match is_short {
+            true if memory.is_host_full => tracing::warn!(
+                used = memory.used,
+                "the host has little memory left: refusing commands that may need more memory"
+            ),
+            true => tracing::warn!(
+                used = memory.used,
+                maxmemory = memory.limit,
+                "memory is above maxmemory and no key can be evicted: refusing commands that may need \
+                     more memory"
+            ),
+            false => tracing::info!("commands are no longer refused for lack of memory"),
+        }
     }
 
     /// Whether the leader is far above its limit and has evicted nothing since. A read would now find keys
@@ -238,39 +266,51 @@ impl Evictor {
             // The excess may consist of deleted values.
             return true;
         }
-        // A burst of small writes must not outrun eviction.
-        let writes = keyspace.version().saturating_sub(self.seen_version);
-        let keys_max = memory.keys_max().saturating_add(2 * writes as usize);
-        let was_waiting = self.chooser.has_pending();
-        let mut victims = Vec::new();
-        let before = self.pending.bytes.get();
-        let mut bytes = before + self.asked_bytes;
+
         let margin = (memory.limit / 4).max(MARGIN_BYTES_MIN);
         let is_within_margin = over <= margin;
         // A region that is cut off evicts only new keys, so those need room.
         let uses_margin =
             keyspace.regions().is_some_and(|regions| regions.is_partitioned() || regions.is_catching_up());
-        let over = over.saturating_sub(if uses_margin { margin / 4 * 3 } else { 0 });
-        while bytes < over && victims.len() < keys_max {
+        let to_free = if uses_margin { over.saturating_sub(margin / 4 * 3) } else { over };
+
+        let was_waiting = self.chooser.has_pending();
+        let pending_before = self.pending.bytes.get();
+        let mut victims = self.choose_victims(keyspace, to_free, memory);
+
+        let mut has_found =
+            was_waiting || !victims.is_empty() || (keyspace.has_txn_locks() && keyspace.evictable() > 0);
+        if keyspace.asks_before_evicting() {
+            self.asked_bytes += victims.iter().map(|victim| victim.bytes as u64).sum::<u64>();
+            self.candidates.append(&mut victims);
+            has_found &= self.asked_bytes == 0 || is_within_margin;
+        }
+        has_found |= uses_margin && is_within_margin;
+
+        self.send_all(victims, write);
+        if pending_before == 0 && to_free >= FAR_ABOVE_BYTES && self.pending.bytes.get() > 0 {
+            self.pending.is_first.set(true);
+        }
+        has_found
+    }
+
+    /// Picks keys until they free `to_free` bytes, together with the keys that were picked earlier.
+    fn choose_victims(&mut self, keyspace: &Keyspace, to_free: u64, memory: &Memory) -> Vec<Victim> {
+        // A burst of small writes must not outrun eviction.
+        let writes = keyspace.version().saturating_sub(self.seen_version);
+        let keys_max = memory.keys_max().saturating_add(2 * writes as usize);
+
+        let mut victims = Vec::new();
+        let mut bytes = self.pending.bytes.get() + self.asked_bytes;
+        while bytes < to_free && victims.len() < keys_max {
             let Some(victim) = self.chooser.choose(keyspace, memory.samples) else { break };
             bytes += victim.bytes as u64;
             victims.push(victim);
         }
-        let mut found =
-            was_waiting || !victims.is_empty() || keyspace.has_txn_locks() && keyspace.evictable() > 0;
-        if keyspace.asks_before_evicting() {
-            self.asked_bytes += victims.iter().map(|victim| victim.bytes as u64).sum::<u64>();
-            self.candidates.append(&mut victims);
-            found &= self.asked_bytes == 0 || is_within_margin;
-        }
-        found |= uses_margin && is_within_margin;
-        self.send_all(victims, write);
-        if before == 0 && over >= FAR_ABOVE_BYTES && self.pending.bytes.get() > 0 {
-            self.pending.is_first.set(true);
-        }
-        found
+        victims
     }
 
+    /// Submits the commands that evict `victims`.
     fn send_all(
         &self,
         mut victims: Vec<Victim>,
@@ -278,21 +318,26 @@ impl Evictor {
     ) {
         victims.sort_by_key(|victim| victim.db);
         for of_database in victims.chunk_by(|a, b| a.db == b.db) {
-            of_database.chunks(KEYS_PER_COMMAND).for_each(|some| self.send(some, write));
+            for of_command in of_database.chunks(KEYS_PER_COMMAND) {
+                self.send(of_command, write);
+            }
         }
     }
 
+    /// Submits one command that evicts keys of one database.
     fn send(&self, victims: &[Victim], write: &mut impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool) {
+        debug_assert!(victims.iter().all(|victim| victim.db == victims[0].db), "a command has one database");
         let bytes = victims.iter().map(|victim| victim.bytes as u64).sum();
         let keys = victims.iter().map(|victim| (victim.db, victim.key.clone())).collect();
-        let going =
+        let client =
             Rc::new(EvictionClient { pending: self.pending.clone(), bytes, keys: RefCell::new(keys) });
         self.pending.bytes.set(self.pending.bytes.get() + bytes);
+
         let mut line: Vec<&[u8]> = vec![b"\0evict"];
         line.extend(victims.iter().map(|victim| &victim.key[..]));
-        if !write(going.clone(), victims[0].db, &line) {
+        if !write(client.clone(), victims[0].db, &line) {
             // The outbox is full. The keys may be picked again.
-            going.end();
+            client.end();
         }
     }
 }

@@ -3,6 +3,8 @@
 //! | module | purpose |
 //! |---|---|
 //! | `outbox` | batches writes, retries them, and tracks them until they are applied |
+//! | `transaction` | the commands between MULTI and EXEC |
+//! | `failure` | the errors of commands that were not executed |
 //! | `adaptive_batching` | delays a batch briefly for returning clients |
 //! | `command_buffer` | the in-memory encoding of queued commands |
 //! | `encoded_commands` | runs of commands that are added to the outbox at once |
@@ -16,8 +18,10 @@ pub(crate) mod adaptive_batching;
 pub(crate) mod blocked_clients;
 pub(crate) mod command_buffer;
 pub(crate) mod encoded_commands;
+pub(crate) mod failure;
 pub(crate) mod gateways;
 pub(crate) mod maxmemory;
 pub(crate) mod outbox;
 pub(crate) mod parked;
 pub(crate) mod prepared;
+pub(crate) mod transaction;

@@ -5,6 +5,15 @@
 //! and each only once. So the gateway node can safely resend a batch whenever it is in doubt, to the same
 //! leader or to the next (R15). It replies to its clients from its own apply, so no reply travels between
 //! replicas.
+//!
+//! ```text
+//! open ──▶ closed ──▶ in flight ──▶ applied
+//!            │            └───────▶ failed: NOQUORUM or UNKNOWN
+//!            └────────────────────▶ failed: NOQUORUM
+//! ```
+//!
+//! A batch gets its sequence number when it is first sent, and never another one. The batches in flight
+//! have consecutive numbers of the current epoch, so apply always executes the oldest one next.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -13,17 +22,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use quorate_env::Instant;
-use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::MemoryStamp;
+use quorate_inject::{Bug, inject, is_injected};
 use quorate_keyspace::acl::NODE_USER;
-use quorate_keyspace::batch::{self, BatchBuilder, Header, Watch};
-use quorate_keyspace::{BlockedId, CommandError, GatewayCursor, Reply};
+use quorate_keyspace::batch::{self, BatchBuilder, Header};
+use quorate_keyspace::{BlockedId, GatewayCursor, MemoryStamp};
 
 use super::blocked_clients::DiscardingClient;
-use super::command_buffer::{self, COPY_STEP_BYTES, CommandBuffer, CopyPacer};
+use super::command_buffer::{self, CopyPacer};
 use super::encoded_commands::EncodedCommands;
+use super::failure::Failure;
 use super::parked::{ParkedItem, ParkedPipeline, PipelinesByClient, put_again};
 use super::prepared::PreparedClients;
+use super::transaction::{LocalStep, Transaction};
 use crate::client::{Client, OrderedCallback};
 
 /// The maximum number of batches in flight.
@@ -54,138 +64,6 @@ pub(crate) enum Item {
     Blocked,
 }
 
-/// How `FT.DROPINDEX DD` spells UNLINK in the log. Point-in-time recovery recognizes its transactions by
-/// that.
-pub const DELETE_DOCUMENT: &[u8] = b"unLINK";
-
-/// A command in a transaction that only the gateway node executes. It appends one reply.
-pub type LocalStep = Box<dyn FnMut(&mut Reply<'_>)>;
-
-/// Watched keys, by database and name.
-pub type Watched = BTreeMap<(usize, Vec<u8>), WatchToken>;
-
-/// The state of a key when it was watched (R16).
-#[derive(Debug, Clone, Copy)]
-pub struct WatchToken {
-    /// The keyspace's write count at that time.
-    pub version: u64,
-    /// Whether the key existed.
-    pub existed: bool,
-}
-
-/// The commands between MULTI and EXEC.
-#[derive(Default)]
-pub struct Transaction {
-    commands: CommandBuffer,
-    /// The steps in order: `None` for a replicated command, `Some` for a command that only the gateway node
-    /// executes.
-    steps: Vec<Option<LocalStep>>,
-    watched: Watched,
-    /// The total length of the watched keys.
-    watched_bytes: usize,
-}
-
-/// The maximum encoding overhead of a watched key and of a step.
-const WATCH_BYTES: usize = 32;
-const STEP_BYTES: usize = 6;
-
-impl Transaction {
-    /// Adds a replicated command.
-    pub fn command(&mut self, db: usize, args: &[&[u8]]) {
-        self.commands.put(db, args);
-        self.steps.push(None);
-    }
-
-    /// Adds a very large replicated command. It yields to other tasks while it copies the command (R20).
-    pub async fn command_large(&mut self, db: usize, args: &[&[u8]]) {
-        self.commands.put_large(db, args).await;
-        self.steps.push(None);
-    }
-
-    /// Adds a command that only the gateway node executes.
-    pub fn local(&mut self, local: LocalStep) {
-        self.steps.push(Some(local));
-    }
-
-    /// Makes the transaction conditional on the watched keys being unchanged (R16). `bytes` is their total
-    /// length.
-    pub fn watch(&mut self, watched: Watched, bytes: usize) {
-        (self.watched, self.watched_bytes) = (watched, bytes);
-    }
-
-    /// The number of commands.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.steps.len()
-    }
-
-    /// Whether there are no commands.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.steps.is_empty()
-    }
-
-    /// An upper bound on the encoded size.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        let watches = self.watched_bytes + self.watched.len() * WATCH_BYTES;
-        self.commands.bytes() + self.steps.len() * STEP_BYTES + watches
-    }
-
-    /// Encodes the transaction as its own payload. Also returns the commands that only the gateway node
-    /// executes.
-    pub async fn into_payload(self, user: u64) -> (Vec<u8>, Vec<LocalStep>) {
-        let mut entry = BatchBuilder::new();
-        let locals = self.put(&mut entry, user, CopyPacer::steps()).await;
-        (entry.finish_alone(), locals)
-    }
-
-    /// The same for a small transaction that has only replicated commands.
-    #[must_use]
-    pub fn into_small_payload(self, user: u64) -> Vec<u8> {
-        let mut entry = BatchBuilder::with_room(self.bytes());
-        self.put(&mut entry, user, CopyPacer::at_once()).now_or_never().expect("nothing waits");
-        entry.finish_alone()
-    }
-
-    /// Encodes the transaction into a batch. Returns the commands that only the gateway node executes.
-    pub(crate) async fn put(
-        mut self,
-        entry: &mut BatchBuilder,
-        user: u64,
-        mut pace: CopyPacer,
-    ) -> Vec<LocalStep> {
-        entry.open_transaction(user, self.watched.len());
-        for ((db, key), WatchToken { version: as_of_version, existed }) in self.watched {
-            entry.watch(&Watch { db, key: &key, as_of_version, existed });
-            pace.copied(key.len() + WATCH_BYTES).await;
-        }
-        entry.open_steps(self.steps.len());
-        let mut locals = Vec::new();
-        for step in self.steps {
-            match step {
-                None => {
-                    let (db, args) = self.commands.take();
-                    let bytes = args.iter().map(|arg| arg.len()).sum();
-                    if bytes <= COPY_STEP_BYTES {
-                        entry.step_command(db, &args);
-                        pace.copied(bytes).await;
-                    } else {
-                        entry.open_step(db, args.len());
-                        pace.put_args(entry, &args).await;
-                    }
-                }
-                Some(local) => {
-                    entry.step_local(locals.len() as u64);
-                    locals.push(local);
-                }
-            }
-            pace.copied(STEP_BYTES).await;
-        }
-        locals
-    }
-}
-
 /// An internal command for the next command of its entry, as a payload with one element. It is resubmitted
 /// with that command, and stays in effect until the next announcement or the end of the entry.
 pub(crate) struct Announcement(Vec<u8>);
@@ -198,15 +76,18 @@ pub(crate) struct Batch {
     pub(crate) items: VecDeque<Item>,
     /// The batch is part of a cross-shard transaction, and must be fsynced (R35).
     synced: bool,
+    /// When the first item arrived. The write timeout counts from here.
     since: Instant,
     /// For each client with a resubmitted command in the batch: when that command was first submitted.
     resent: BTreeMap<u64, Instant>,
     /// The announcements, by the number of the element that each applies to.
     pub(crate) announcements: BTreeMap<usize, Announcement>,
+    /// This batch's share of [`Outbox::bytes`].
     charged: usize,
     /// The bytes as last sent, including the term.
     pub(crate) wire: Option<Bytes>,
-    pub(crate) seq: u64,
+    /// The sequence number, or 0 until the batch is first sent.
+    seq: u64,
     /// The term that it was last sent for, or 0 if it must be sent or resent.
     sent_term: u64,
     sent_at: Instant,
@@ -236,7 +117,8 @@ impl Batch {
 
     /// Encodes the batch with `header`. The bytes are kept, without a copy, for resending.
     fn send(&mut self, mut header: Header) -> Bytes {
-        (header.gateway_seq, header.synced) = (self.seq, self.synced);
+        header.gateway_seq = self.seq;
+        header.synced = self.synced;
         let bytes: Bytes = match &self.wire {
             Some(sent) if batch::parse_header(sent) == Ok(header) => sent.clone(),
             Some(sent) => {
@@ -246,6 +128,8 @@ impl Batch {
             }
             None => exact(std::mem::take(&mut self.entry).finish(&header)),
         };
+
+        // An earlier send may still be in a log, so its term must not be forgotten.
         self.must_send();
         self.sent_term = header.term;
         self.sent_at = Instant::now();
@@ -258,12 +142,46 @@ impl Batch {
         self.sent_term = 0;
     }
 
-    /// The error for a batch that timed out (R14). It is certainly not applied if no leader can have appended
-    /// it, or if the log of every term that it was sent for is complete without it.
+    /// Whether this batch was last sent with the sequence number and for the term of `header`.
+    fn was_last_sent_as(&self, header: &Header) -> bool {
+        self.seq == header.gateway_seq && self.sent_term == header.term
+    }
+
+    /// The error for a batch in flight that timed out (R14). `applied_term` is the term of the last entry
+    /// that this node has applied.
     fn failure(&self, applied_term: u64) -> Failure {
-        let risk = self.risk_term.max(self.sent_term);
-        let is_certain = risk == 0 || applied_term > risk || is_injected(Bug::DiscardedIsNotApplied);
-        if is_certain { Failure::NoQuorum } else { Failure::Unknown }
+        inject!(DiscardedIsNotApplied => return Failure::NoQuorum);
+
+        let last_risk_term = self.risk_term.max(self.sent_term);
+        let was_always_refused = last_risk_term == 0;
+        // Apply accepts a batch only in an entry of the term that it was sent for. After an entry of a later
+        // term, this node has seen all committed entries of that term, and the batch was not among them.
+        let is_fenced = applied_term > last_risk_term;
+        if was_always_refused || is_fenced { Failure::NoQuorum } else { Failure::Unknown }
+    }
+
+    /// Moves the commands of a batch that was not applied to the pipelines of their clients.
+    fn unpack_into(self, pipelines: &mut PipelinesByClient) {
+        let payload = self.wire.unwrap_or_else(|| self.entry.finish_alone().into());
+        let mut elements = batch::elements(&payload);
+        let mut reads = &self.reads[..];
+
+        for item in self.items {
+            match item {
+                Item::Write(client, locals) => {
+                    let element = elements.next().expect("each write has an element");
+                    pipelines.write(client, &element, locals);
+                }
+                Item::Read(client) => {
+                    let (db, args, rest) = command_buffer::take(reads);
+                    pipelines.read(client, db, &args);
+                    reads = rest;
+                }
+                Item::Local(client, callback) => pipelines.local(client, callback),
+                Item::Blocked => unreachable!("nothing of it was applied"),
+            }
+        }
+        debug_assert!(reads.is_empty(), "each encoded read has an item");
     }
 
     /// When the first command arrived, and when the batch was last sent.
@@ -287,53 +205,6 @@ impl Batch {
     }
 }
 
-/// Why a command fails without being executed here (R14).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Failure {
-    /// It was not applied and never will be.
-    NoQuorum,
-    /// It may have been applied.
-    Unknown,
-    /// It was not applied, because too many writes are pending.
-    Overloaded,
-    /// It was not applied, because a transaction has locked its keys.
-    Held,
-    /// It was not applied, because it exceeds the maximum entry size.
-    TooLarge,
-}
-
-impl Failure {
-    /// The error reply. Its first word decides what client libraries do (docs/guides/clients.md). On
-    /// CLUSTERDOWN they all raise an error, and some retry automatically after a delay. So that prefix is
-    /// used only for commands that were certainly not applied.
-    #[must_use]
-    pub fn error(self) -> CommandError {
-        CommandError::fixed(match self {
-            Self::NoQuorum => {
-                "CLUSTERDOWN NOQUORUM the command was not applied: no majority of the replicas answers this \
-                 node. It is safe to retry; QUORATE STATUS says which nodes are missing"
-            }
-            Self::Unknown => {
-                "UNKNOWN the command may have been applied: the leader was lost before its outcome was \
-                 known. Read before you write it again"
-            }
-            Self::Held => {
-                "CLUSTERDOWN HELD the command was not applied: cross-shard transactions have locked what it \
-                 needs: many contend for the same keys, or one waits for a shard without a majority. It is \
-                 safe to retry"
-            }
-            Self::Overloaded => {
-                "CLUSTERDOWN OVERLOADED the command was not applied: too many writes wait already. Retry \
-                 later, or send less at once"
-            }
-            Self::TooLarge => {
-                "ERR the command was not applied: with its arguments it is larger than an entry of the log \
-                 may be (1 GiB)"
-            }
-        })
-    }
-}
-
 /// The values that the leader adds to a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Stamp {
@@ -349,6 +220,14 @@ pub(crate) struct Stamp {
     pub(crate) in_outage: bool,
     /// The memory that the leader's host can spare.
     pub(crate) memory: MemoryStamp,
+}
+
+impl Stamp {
+    /// Completes a gateway node's header with the leader's values.
+    fn put_into(self, header: Header) -> Header {
+        let Self { time_ms, seed, memory_short, few_replicas, in_outage, memory } = self;
+        Header { time_ms, seed, memory_short, few_replicas, in_outage, memory, ..header }
+    }
 }
 
 /// Trims excess capacity, because the bytes stay in the log's cache for a while, which counts only their
@@ -382,6 +261,12 @@ fn drives_transaction(name: &[u8]) -> bool {
     )
 }
 
+/// Whether the batch of a command with this name must be fsynced in every durability mode (R35).
+fn needs_fsync(name: &[u8]) -> bool {
+    inject!(CommitRecordNotSynced => return false);
+    drives_transaction(name)
+}
+
 /// The approximate size of a command in a batch.
 pub(crate) fn bytes_of(args: &[&[u8]]) -> usize {
     args.iter().map(|a| a.len() + 8).sum()
@@ -390,9 +275,14 @@ pub(crate) fn bytes_of(args: &[&[u8]]) -> usize {
 /// The pending writes of this node's clients in one shard.
 pub(crate) struct Outbox {
     node: u64,
+    /// How often this node's data directory has been started.
     start: u64,
+    /// Raised whenever the numbering restarts. Apply skips the batches of an epoch once it has executed one
+    /// of a later epoch.
     epoch: u32,
+    /// The sequence number of the next batch that is sent for the first time.
     next_seq: u64,
+    /// The batch that takes new commands.
     open: Batch,
     /// Closed batches that were not sent yet.
     closed: VecDeque<Batch>,
@@ -400,8 +290,10 @@ pub(crate) struct Outbox {
     in_flight: VecDeque<Batch>,
     /// An entry is needed even without writes, to advance the log's time (R2).
     tick: bool,
+    /// The bytes charged to all batches, and to large commands that are still being copied.
     bytes: usize,
     bytes_max: usize,
+    /// When the batches in flight are sent again. Until then, no batch is sent.
     resend_at: Option<Instant>,
     /// The client of the last command in the open batch, if its next command can be tied to that one.
     last: Option<u64>,
@@ -440,29 +332,26 @@ impl Outbox {
         if std::mem::replace(&mut self.is_sharded, true) {
             return;
         }
-        (self.epoch, self.next_seq) = (batch::SHARDED_EPOCH, 1);
+
         self.close();
-        let mut runs = PipelinesByClient::default();
+        let mut pipelines = PipelinesByClient::default();
         for old in self.in_flight.drain(..).chain(self.closed.drain(..)) {
             self.bytes -= old.charged;
-            let payload = old.wire.unwrap_or_else(|| old.entry.finish_alone().into());
-            let (mut elements, mut reads) = (batch::elements(&payload), &old.reads[..]);
-            for item in old.items {
-                match item {
-                    Item::Write(client, locals) => {
-                        runs.write(client, &elements.next().expect("each write has an element"), locals)
-                    }
-                    Item::Read(client) => {
-                        let (db, args, rest) = command_buffer::take(reads);
-                        runs.read(client, db, &args);
-                        reads = rest;
-                    }
-                    Item::Local(client, f) => runs.local(client, f),
-                    Item::Blocked => unreachable!("nothing of it was applied"),
-                }
-            }
+            old.unpack_into(&mut pipelines);
         }
-        runs.all.into_iter().for_each(|run| self.resubmit(run));
+
+        self.begin_epoch(batch::SHARDED_EPOCH);
+        for pipeline in pipelines.all {
+            self.resubmit(pipeline);
+        }
+    }
+
+    /// Restarts the numbering in another epoch.
+    fn begin_epoch(&mut self, epoch: u32) {
+        debug_assert!(self.in_flight.is_empty(), "a batch that was sent must not be resent in another epoch");
+        debug_assert!(epoch > self.epoch, "apply skips the batches of an earlier epoch");
+        self.epoch = epoch;
+        self.next_seq = 1;
     }
 
     /// Sets whether the following commands must stay in one batch.
@@ -495,23 +384,25 @@ impl Outbox {
         self.last = (client != 0).then_some(client);
     }
 
-    /// Resubmits parked commands.
+    /// Resubmits parked commands. They are tied to each other, but not to the commands around them: a command
+    /// that followed another client's would be parked with it. They were accepted before, so no limit
+    /// applies.
     pub(crate) fn resubmit(&mut self, run: ParkedPipeline) {
         let ParkedPipeline { client, items, since, .. } = run;
         self.begin();
         if client.id() != 0 {
             self.open.resent.insert(client.id(), since);
         }
-        self.last = None;
+
+        let mut follows = false;
         for item in items {
             match item {
                 ParkedItem::Write(payload, locals, announcement) => {
                     if let Some(announcement) = announcement {
                         self.announce_again(announcement);
                     }
-                    let follows = self.last.is_some();
                     put_again(&mut self.open.entry, &payload, follows);
-                    self.last = Some(client.id());
+                    follows = true;
                     self.charge(payload.len());
                     self.open.items.push_back(Item::Write(client.clone(), locals));
                 }
@@ -526,6 +417,7 @@ impl Outbox {
                 }
             }
         }
+
         self.last = None;
         self.close_if_full();
     }
@@ -533,14 +425,17 @@ impl Outbox {
     /// Adds a command. Fails if the outbox is full or the command is too large.
     pub(crate) fn write(&mut self, client: Rc<dyn Client>, db: usize, args: &[&[u8]]) -> Result<(), Failure> {
         self.reserve(bytes_of(args))?;
+
         let at = self.open.entry.len();
         self.open.entry.command_by(client.user(), db, args);
         if self.is_sharded {
             self.note_client(client.id(), at);
         }
-        if args[0].first() == Some(&0) {
-            self.open.synced |= drives_transaction(args[0]) && !is_injected(Bug::CommitRecordNotSynced);
+        let is_internal = args[0].first() == Some(&0);
+        if is_internal {
+            self.open.synced |= needs_fsync(args[0]);
         }
+
         self.open.items.push_back(Item::Write(client, Vec::new()));
         self.close_if_full();
         Ok(())
@@ -550,19 +445,24 @@ impl Outbox {
     /// or they were encoded for another number of logs.
     pub(crate) fn append(&mut self, client: &Rc<dyn Client>, commands: &EncodedCommands) -> bool {
         let EncodedCommands { writes, reads, is_write, are_tied } = commands;
+        if is_injected(Bug::ReadOutOfOrder) && !reads.is_empty() {
+            return false;
+        }
+
         let bytes = writes.len() + reads.len() + is_write.len() * ITEM_BYTES;
-        let is_bypassed = !reads.is_empty() && is_injected(Bug::ReadOutOfOrder);
-        if self.is_sharded != *are_tied || self.bytes + bytes > self.bytes_max || is_bypassed {
+        if self.is_sharded != *are_tied || self.bytes + bytes > self.bytes_max {
             return false;
         }
         self.begin();
         self.charge(bytes);
+
         let at = self.open.entry.len();
         self.open.entry.append(writes);
         if self.is_sharded {
             self.note_client(client.id(), at);
         }
         self.open.reads.extend_from_slice(reads);
+
         self.open.items.extend(is_write.iter().map(|is_write| match is_write {
             true => Item::Write(client.clone(), Vec::new()),
             false => Item::Read(client.clone()),
@@ -579,7 +479,8 @@ impl Outbox {
         }
         self.open.entry.command_by(NODE_USER, 0, args);
         self.open.items.push_back(Item::Write(Rc::new(DiscardingClient), Vec::new()));
-        // With one log, no command is parked.
+
+        // A copy is kept in case the next command is parked. With one log, no command is parked.
         if self.is_sharded {
             let mut alone = BatchBuilder::new();
             alone.command_by(NODE_USER, 0, args);
@@ -615,10 +516,12 @@ impl Outbox {
         locals: Vec<LocalStep>,
         charged: usize,
     ) {
+        // The open batch goes first, because it may have earlier commands of the same connection (R1).
         if !self.open.is_empty() {
             self.close();
         }
         self.last = None;
+
         let items = VecDeque::from([Item::Write(client, locals)]);
         self.closed.push_back(Batch { entry, items, charged, ..Batch::new(0) });
     }
@@ -630,12 +533,14 @@ impl Outbox {
         transaction: Transaction,
     ) -> Result<(), Failure> {
         self.reserve(transaction.bytes())?;
+
         let at = self.open.entry.len();
         let put = transaction.put(&mut self.open.entry, client.user(), CopyPacer::at_once());
         let locals = put.now_or_never().expect("nothing waits");
         if self.is_sharded {
             self.note_client(client.id(), at);
         }
+
         self.open.items.push_back(Item::Write(client, locals));
         self.close_if_full();
         Ok(())
@@ -696,13 +601,13 @@ impl Outbox {
     /// Whether [`Self::take_sendable`] may copy enough to delay Raft.
     pub(crate) fn has_large_batch(&self) -> bool {
         const LARGE_BYTES: usize = 4 * BATCH_BYTES_MAX;
-        self.bytes >= LARGE_BYTES
-            && self
-                .in_flight
-                .iter()
-                .chain(self.closed.iter().take(IN_FLIGHT_MAX))
-                .chain([&self.open])
-                .any(|b| b.charged >= LARGE_BYTES)
+        if self.bytes < LARGE_BYTES {
+            return false;
+        }
+
+        let next_closed = self.closed.iter().take(IN_FLIGHT_MAX);
+        let mut sendable = self.in_flight.iter().chain(next_closed).chain([&self.open]);
+        sendable.any(|batch| batch.charged >= LARGE_BYTES)
     }
 
     /// The pending bytes.
@@ -711,6 +616,7 @@ impl Outbox {
     }
 
     fn check_capacity(&self, bytes: usize) -> Result<(), Failure> {
+        // The command may join an open batch that is almost full.
         if bytes > ENTRY_BYTES_MAX - BATCH_BYTES_MAX {
             return Err(Failure::TooLarge);
         }
@@ -721,6 +627,7 @@ impl Outbox {
         Ok(())
     }
 
+    /// Charges a new item of `bytes` to the open batch, if the limits allow it.
     fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
         self.check_capacity(bytes)?;
         self.begin();
@@ -748,9 +655,12 @@ impl Outbox {
         }
     }
 
+    /// Queues the open batch for sending, and opens the next one.
     fn close(&mut self) {
         self.begin();
         self.last = None;
+
+        // The next batch is probably of a similar size.
         let capacity = self.open.entry.len().min(BATCH_BYTES_MAX);
         let batch = std::mem::replace(&mut self.open, Batch::new(capacity));
         self.open.items.reserve(batch.items.len().min(RESERVED_ITEMS_MAX));
@@ -770,24 +680,7 @@ impl Outbox {
         if target.leader.is_none() {
             return out;
         }
-        let (gateway_node, gateway_start, gateway_epoch) = (self.node, self.start, self.epoch);
-        let header = move || {
-            let Stamp { time_ms, seed, memory_short, few_replicas, in_outage, memory } = stamp();
-            Header {
-                semantics: level,
-                time_ms,
-                seed,
-                memory_short,
-                few_replicas,
-                in_outage,
-                memory,
-                term: target.term,
-                gateway_node,
-                gateway_start,
-                gateway_epoch,
-                ..Header::default()
-            }
-        };
+
         if self.resend_at.is_some_and(|at| Instant::now() >= at) {
             self.resend_at = None;
             self.in_flight.iter_mut().for_each(Batch::must_send);
@@ -796,27 +689,60 @@ impl Outbox {
             // Nothing may overtake the batches that wait to be resent.
             return out;
         }
+
         // Resend everything in flight to a new leader. Apply skips duplicates.
-        for batch in self.in_flight.iter_mut().filter(|b| b.sent_term != target.term) {
-            out.push(batch.send(header()));
+        let gateway = self.gateway_header(level, target.term);
+        for batch in &mut self.in_flight {
+            if batch.sent_term != target.term {
+                out.push(batch.send(stamp().put_into(gateway)));
+            }
         }
-        while self.in_flight.len() < IN_FLIGHT_MAX {
-            let full = !self.closed.is_empty() || self.open.entry.len() >= FOLLOW_BYTES_MIN;
-            if !self.in_flight.is_empty() && !full {
-                break;
-            }
-            let wanted = !self.open.is_empty() || (self.tick && self.closed.is_empty());
-            if self.closed.is_empty() && wanted {
-                self.close();
-            }
-            let Some(mut batch) = self.closed.pop_front() else { break };
+
+        while let Some(mut batch) = self.next_to_send() {
+            // Any entry advances the log's time.
             self.tick = false;
             batch.seq = self.next_seq;
             self.next_seq += 1;
-            out.push(batch.send(header()));
+            debug_assert!(batch.wire.is_none(), "a batch gets only one sequence number");
+            debug_assert!(
+                self.in_flight.back().is_none_or(|previous| previous.seq + 1 == batch.seq),
+                "the batches in flight have consecutive sequence numbers"
+            );
+
+            out.push(batch.send(stamp().put_into(gateway)));
             self.in_flight.push_back(batch);
         }
         out
+    }
+
+    /// The header fields that are the same for all batches that this node sends for `term`.
+    fn gateway_header(&self, level: u16, term: u64) -> Header {
+        Header {
+            semantics: level,
+            term,
+            gateway_node: self.node,
+            gateway_start: self.start,
+            gateway_epoch: self.epoch,
+            ..Header::default()
+        }
+    }
+
+    /// Takes the oldest batch that was never sent, if it should be sent now.
+    #[inline]
+    fn next_to_send(&mut self) -> Option<Batch> {
+        if self.in_flight.len() >= IN_FLIGHT_MAX {
+            return None;
+        }
+
+        if self.closed.is_empty() {
+            let has_content = !self.open.is_empty() || self.tick;
+            let may_grow = !self.in_flight.is_empty() && self.open.entry.len() < FOLLOW_BYTES_MIN;
+            if !has_content || may_grow {
+                return None;
+            }
+            self.close();
+        }
+        self.closed.pop_front()
     }
 
     /// Schedules a resend of all batches in flight.
@@ -824,11 +750,11 @@ impl Outbox {
         self.resend_at.get_or_insert_with(|| Instant::now() + RESEND_DELAY);
     }
 
-    /// Handles a batch that the leader rejected before appending it. That send is certainly in no log.
-    pub(crate) fn refused(&mut self, h: &Header) {
-        if self.is_own(h)
-            && let Some(batch) =
-                self.in_flight.iter_mut().find(|b| b.seq == h.gateway_seq && b.sent_term == h.term)
+    /// Handles a batch that the leader rejected before appending it. That send is certainly in no log, so its
+    /// term does not count as a risk. Earlier sends still do.
+    pub(crate) fn refused(&mut self, header: &Header) {
+        if self.is_own(header)
+            && let Some(batch) = self.in_flight.iter_mut().find(|batch| batch.was_last_sent_as(header))
         {
             batch.sent_term = 0;
         }
@@ -836,16 +762,18 @@ impl Outbox {
     }
 
     /// Handles a batch that apply skipped. It is resent if its clients still wait.
-    pub(crate) fn on_skipped(&mut self, h: &Header) {
-        let waits = self.in_flight.iter().any(|b| b.seq == h.gateway_seq && b.sent_term == h.term);
-        if self.is_own(h) && waits {
+    pub(crate) fn on_skipped(&mut self, header: &Header) {
+        let waits = self.in_flight.iter().any(|batch| batch.was_last_sent_as(header));
+        if self.is_own(header) && waits {
             self.schedule_resend();
         }
     }
 
     /// Whether the header belongs to this node's current run and epoch.
-    fn is_own(&self, h: &Header) -> bool {
-        h.gateway_node == self.node && h.gateway_start == self.start && h.gateway_epoch == self.epoch
+    fn is_own(&self, header: &Header) -> bool {
+        header.gateway_node == self.node
+            && header.gateway_start == self.start
+            && header.gateway_epoch == self.epoch
     }
 
     /// Whether a blocked command belongs to this node's current run.
@@ -854,13 +782,13 @@ impl Outbox {
     }
 
     /// The batch that apply is about to execute, if its clients still wait.
-    pub(crate) fn to_be_applied(&self, h: &Header) -> Option<&Batch> {
-        self.in_flight.front().filter(|b| self.is_own(h) && b.seq == h.gateway_seq)
+    pub(crate) fn to_be_applied(&self, header: &Header) -> Option<&Batch> {
+        self.in_flight.front().filter(|batch| self.is_own(header) && batch.seq == header.gateway_seq)
     }
 
-    /// Removes and returns that batch.
-    pub(crate) fn take_applied(&mut self, h: &Header) -> Option<Batch> {
-        self.to_be_applied(h)?;
+    /// Removes and returns the batch that apply is about to execute, if its clients still wait.
+    pub(crate) fn take_applied(&mut self, header: &Header) -> Option<Batch> {
+        self.to_be_applied(header)?;
         let batch = self.in_flight.pop_front()?;
         self.bytes -= batch.charged;
         Some(batch)
@@ -870,11 +798,12 @@ impl Outbox {
     /// replies are lost (R14).
     pub(crate) fn covered_by_snapshot(&mut self, start: u64, epoch: u32, seq: u64) -> Vec<(Batch, Failure)> {
         let mut lost = Vec::new();
-        while start == self.start
-            && epoch == self.epoch
-            && self.in_flight.front().is_some_and(|b| b.seq <= seq)
-        {
-            lost.extend(self.in_flight.pop_front().map(|b| (b, Failure::Unknown)));
+        if start != self.start || epoch != self.epoch {
+            return lost;
+        }
+
+        while let Some(batch) = self.in_flight.pop_front_if(|batch| batch.seq <= seq) {
+            lost.push((batch, Failure::Unknown));
         }
         self.release(&lost);
         lost
@@ -883,18 +812,24 @@ impl Outbox {
     /// Starts a new epoch if the log, whose last batch of this node is `last`, has lost batches that were
     /// applied (R145). Apply would skip all later batches of the old epoch.
     pub(crate) fn restart_after_gap(&mut self, last: GatewayCursor) -> Vec<(Batch, Failure)> {
-        let applied = self.in_flight.front().map_or(self.next_seq, |batch| batch.seq) - 1;
-        if applied == 0 || (last.start, last.epoch, last.seq) >= (self.start, self.epoch, applied) {
+        let oldest_pending = self.in_flight.front().map_or(self.next_seq, |batch| batch.seq);
+        let last_applied = oldest_pending - 1;
+        // The first batch of an epoch needs no predecessor in the log.
+        let begins_epoch = last_applied == 0;
+        let is_in_log = (last.start, last.epoch, last.seq) >= (self.start, self.epoch, last_applied);
+        if begins_epoch || is_in_log {
             return Vec::new();
         }
-        (self.epoch, self.next_seq) = (self.epoch + 1, 1);
+
         let lost: Vec<_> = self.in_flight.drain(..).map(|batch| (batch, Failure::Unknown)).collect();
+        self.begin_epoch(self.epoch + 1);
         self.release(&lost);
         lost
     }
 
+    /// Releases the capacity of failed batches.
     fn release(&mut self, lost: &[(Batch, Failure)]) {
-        self.bytes -= lost.iter().map(|(b, _)| b.charged).sum::<usize>();
+        self.bytes -= lost.iter().map(|(batch, _)| batch.charged).sum::<usize>();
     }
 
     /// Extends all timeouts by `time`, for which the node was stalled.
@@ -903,7 +838,9 @@ impl Outbox {
         for batch in self.in_flight.iter_mut().chain(&mut self.closed).chain([&mut self.open]) {
             batch.since = (batch.since + time).min(now);
             batch.sent_at = (batch.sent_at + time).min(now);
-            batch.resent.values_mut().for_each(|since| *since = (*since + time).min(now));
+            for since in batch.resent.values_mut() {
+                *since = (*since + time).min(now);
+            }
         }
     }
 
@@ -911,25 +848,28 @@ impl Outbox {
     /// unless an entry of a later term has been applied. In that case the log of its own term is complete
     /// without it (R14).
     pub(crate) fn expire(&mut self, limit: Duration, applied_term: u64) -> Vec<(Batch, Failure)> {
-        let mut lost = Vec::new();
         // Close batches periodically while none can be sent, so that a late command does not time out with an
         // early one.
         if !self.open.is_empty() && self.open.since.elapsed() > limit / 20 {
             self.close();
         }
-        if self.in_flight.front().is_some_and(|b| b.since.elapsed() > limit) {
+
+        let mut lost = Vec::new();
+        if self.in_flight.front().is_some_and(|batch| batch.since.elapsed() > limit) {
             // Later batches may follow this one in the log, so none may be resent under a sequence number
             // that apply would accept. A new epoch makes apply skip any that arrive late.
             for batch in self.in_flight.drain(..) {
                 let failure = batch.failure(applied_term);
                 lost.push((batch, failure));
             }
-            self.epoch += 1;
-            self.next_seq = 1;
+            self.begin_epoch(self.epoch + 1);
         }
-        while self.closed.front().is_some_and(|b| b.since.elapsed() > limit) {
-            lost.extend(self.closed.pop_front().map(|b| (b, Failure::NoQuorum)));
+
+        while let Some(batch) = self.closed.pop_front_if(|batch| batch.since.elapsed() > limit) {
+            debug_assert!(batch.wire.is_none(), "only a batch that was never sent is certainly not applied");
+            lost.push((batch, Failure::NoQuorum));
         }
+
         self.release(&lost);
         lost
     }
@@ -960,25 +900,5 @@ mod tests {
         let payload = outbox.open.entry.finish_alone();
         let follows: Vec<_> = batch::elements(&payload).map(|element| element.follows()).collect();
         assert_eq!(follows, [false, true, false, true]);
-    }
-
-    /// A widely used client library retries automatically after each of these errors
-    /// (docs/guides/clients.md).
-    const REPEATED: [&str; 7] =
-        ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "MASTERDOWN", "NOREPLICAS", "MOVED"];
-
-    #[test]
-    fn clients_retry_automatically_only_commands_that_were_not_applied() {
-        let words = |failure: Failure| {
-            let text = failure.error().text().to_owned();
-            let mut words = text.split(' ').map(str::to_owned);
-            (words.next().unwrap(), words.next().unwrap())
-        };
-        assert_eq!(words(Failure::NoQuorum), ("CLUSTERDOWN".into(), "NOQUORUM".into()));
-        assert_eq!(words(Failure::Overloaded), ("CLUSTERDOWN".into(), "OVERLOADED".into()));
-        assert_eq!(words(Failure::Held), ("CLUSTERDOWN".into(), "HELD".into()));
-        assert!(!REPEATED.contains(&words(Failure::Unknown).0.as_str()));
-        // A retry would be too large again.
-        assert!(!REPEATED.contains(&words(Failure::TooLarge).0.as_str()));
     }
 }

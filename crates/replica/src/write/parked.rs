@@ -11,7 +11,8 @@ use quorate_keyspace::batch::{BatchBuilder, only_element};
 use quorate_keyspace::{Element, Keyspace};
 
 use super::blocked_clients::DiscardingClient;
-use super::outbox::{Announcement, LocalStep};
+use super::outbox::Announcement;
+use super::transaction::LocalStep;
 use crate::client::{Client, OrderedCallback};
 
 /// One parked item.
@@ -44,6 +45,12 @@ impl ParkedPipeline {
     #[must_use]
     pub fn restart_timeout(self) -> Self {
         Self { since: Instant::now(), ..self }
+    }
+
+    /// Whether the first command would still hit a lock.
+    fn is_held(&self, keyspace: &Keyspace) -> bool {
+        let ParkedItem::Write(payload, ..) = &self.items[0] else { return false };
+        keyspace.would_conflict(&only_element(payload))
     }
 }
 
@@ -95,10 +102,12 @@ impl Rerouted {
 #[derive(Default)]
 pub(crate) struct PipelinesByClient {
     pub(crate) all: Vec<ParkedPipeline>,
+    /// Each client's position in `all`.
     places: BTreeMap<u64, usize>,
 }
 
 impl PipelinesByClient {
+    /// The pipeline of a client. A new one gets its real client with its first command.
     fn of(&mut self, client: u64) -> &mut ParkedPipeline {
         let next = self.all.len();
         let place = if client == 0 { next } else { *self.places.entry(client).or_insert(next) };
@@ -134,19 +143,24 @@ impl ParkedCommands {
         self.0.is_empty()
     }
 
+    /// Parks a pipeline until the locks that its first command has hit are released.
     pub(crate) fn put(&mut self, run: ParkedPipeline) {
+        debug_assert!(
+            matches!(run.items.first(), Some(ParkedItem::Write(..))),
+            "only an element of an entry can hit a lock"
+        );
         self.0.push(run);
     }
 
     /// Takes the commands whose locks have been released.
     pub(crate) fn take_released(&mut self, keyspace: &Keyspace) -> Vec<ParkedPipeline> {
-        let is_held = |first: &ParkedItem| matches!(first, ParkedItem::Write(payload, ..) if keyspace.would_conflict(&only_element(payload)));
         let releases = keyspace.lock_releases();
-        self.0
-            .extract_if(.., |run| {
-                std::mem::replace(&mut run.releases, releases) != releases && !is_held(&run.items[0])
-            })
-            .collect()
+        let is_released = |run: &mut ParkedPipeline| {
+            // Without a release since the last check, the command would hit the same lock.
+            let has_new_releases = std::mem::replace(&mut run.releases, releases) != releases;
+            has_new_releases && !run.is_held(keyspace)
+        };
+        self.0.extract_if(.., is_released).collect()
     }
 
     pub(crate) fn take_all(&mut self) -> Vec<ParkedPipeline> {
@@ -156,7 +170,9 @@ impl ParkedCommands {
     /// Extends all timeouts by `time`, for which the node was stalled.
     pub(crate) fn extend_timeouts(&mut self, time: Duration) {
         let now = Instant::now();
-        self.0.iter_mut().for_each(|run| run.since = (run.since + time).min(now));
+        for run in &mut self.0 {
+            run.since = (run.since + time).min(now);
+        }
     }
 
     /// Takes the commands that have waited longer than `limit`.
@@ -168,9 +184,11 @@ impl ParkedCommands {
 /// Encodes a payload with one element, which follows no other. In its next batch, the element before it may
 /// belong to another client.
 pub(crate) fn payload_of(element: &Element<'_>) -> Vec<u8> {
-    let (mut batch, mut alone) = (BatchBuilder::new(), element.clone());
+    let mut alone = element.clone();
     let (Element::Command { follows, .. } | Element::Transaction { follows, .. }) = &mut alone;
     *follows = false;
+
+    let mut batch = BatchBuilder::new();
     batch.element(&alone);
     batch.finish_alone()
 }

@@ -21,6 +21,7 @@ impl Inner {
         if leads {
             self.led_term = Some(self.target.term);
         }
+
         if self.keyspace.exclusive().has_reports() {
             (self.options.on_reports)(EntryReports {
                 reported: self.keyspace.take_reports(),

@@ -5,7 +5,7 @@
 //! later log time, or has a large reply. The non-hosting node sends the rest through the log.
 
 use bytes::Bytes;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::{Bug, inject, is_injected};
 use quorate_keyspace::batch::only_element;
 use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{Keyspace, Random, ReadOutcome};
@@ -15,8 +15,10 @@ use tokio::task::spawn_local;
 
 use super::messages::ToHost;
 use super::recorded_replies::RecordedReply;
+use crate::codec::encode;
 use crate::read::read_index::Read;
 use crate::replica::apply::script_log;
+use crate::replica::replies::ForwardedReplies;
 use crate::replica::{Inner, Replica};
 use crate::transport::messages::ReadIndex;
 use crate::write::command_buffer;
@@ -40,22 +42,30 @@ pub(super) type ForwardedElements = Vec<(usize, Bytes)>;
 type Response = (ReadIndex, Vec<RecordedReply>);
 
 impl ForwardedReads {
+    /// Executes the commands and `elements` in their original order, up to the first that needs the log.
     fn execute(&self, elements: &[(usize, Bytes)], state: &Keyspace, now_ms: u64, seed: u64) -> Response {
-        let (mut lines, mut room, mut replies) = (&self.lines[..], REPLIES_BYTES_MAX, Vec::new());
-        let (mut elements, mut commands) = (elements.iter().peekable(), 0);
+        let mut lines = &self.lines[..];
+        let mut elements = elements.iter().peekable();
+        let mut commands_done = 0;
+        let mut room = REPLIES_BYTES_MAX;
+        let mut replies = Vec::new();
+
         for number in seed.. {
             let read =
                 Forwarded { state, now_ms, seed: Random::for_command(now_ms, number, state.index()), room };
-            let reply =
-                match (elements.next_if(|(before, _)| *before == commands), self.callers.get(commands)) {
-                    (Some((_, payload)), _) => read.element(payload),
-                    (None, Some(&(user, touches))) if command_buffer::has_command(lines) => {
-                        let (db, args, rest) = command_buffer::take(lines);
-                        (lines, commands) = (rest, commands + 1);
-                        read.command(user, touches, db, &args)
-                    }
-                    _ => None,
-                };
+            let reply = if let Some((_, payload)) = elements.next_if(|(before, _)| *before == commands_done) {
+                read.element(payload)
+            } else if let Some(&(user, touches)) = self.callers.get(commands_done)
+                && command_buffer::has_command(lines)
+            {
+                let (db, args, rest) = command_buffer::take(lines);
+                lines = rest;
+                commands_done += 1;
+                read.command(user, touches, db, &args)
+            } else {
+                break;
+            };
+
             let Some(reply) = reply else { break };
             room -= reply.len();
             replies.push(reply);
@@ -74,11 +84,18 @@ struct Forwarded<'a> {
 }
 
 impl Forwarded<'_> {
+    /// Whether a read hits a lock, or has keys of other shards.
+    fn needs_log(&self, args: &[&[u8]]) -> bool {
+        inject!(ForwardedReadIgnoresLock => return false);
+        self.state.cannot_serve_read(args)
+    }
+
     fn command(&self, user: u64, touches: bool, db: usize, args: &[&[u8]]) -> Option<RecordedReply> {
         let &Self { state, now_ms, seed, room } = self;
-        if state.cannot_serve_read(args) && !is_injected(Bug::ForwardedReadIgnoresLock) {
+        if self.needs_log(args) {
             return None;
         }
+
         let mut outcome = ReadOutcome::Done;
         let mut read = || {
             RecordedReply::record(room, &mut |reply| {
@@ -95,6 +112,7 @@ impl Forwarded<'_> {
         let recorded = RecordedReply::record(self.room, &mut |reply| {
             logged = self.state.read_element(&only_element(payload), self.now_ms, self.seed, reply);
         });
+
         let recorded = recorded.ok()?;
         logged?.iter().for_each(script_log::report);
         Some(recorded)
@@ -123,9 +141,11 @@ impl Replica {
     /// other.
     pub(in crate::replica) fn forward_reads(&self, inner: &mut Inner) {
         let Some((number, batch)) = inner.reads.start_oldest(inner.keyspace.index()) else { return };
+
         // Below cluster version 9, a script or a transaction goes through the log, and takes the later reads
         // of its client along.
-        let (mut callers, mut elements) = (Vec::new(), ForwardedElements::new());
+        let mut callers = Vec::new();
+        let mut elements = ForwardedElements::new();
         for item in &batch.items {
             match item {
                 Read::Command(client) => callers.push((client.user(), client.touches())),
@@ -134,7 +154,8 @@ impl Replica {
                 Read::Local(..) | Read::Elsewhere(..) => {}
             }
         }
-        let reads = ForwardedReads { lines: Bytes::copy_from_slice(&batch.lines[batch.done..]), callers };
+        let reads = ForwardedReads { lines: Bytes::copy_from_slice(batch.pending_lines()), callers };
+
         let this = self.clone();
         spawn_local(async move {
             let request = |id| match elements.is_empty() {
@@ -144,9 +165,12 @@ impl Replica {
             let response =
                 this.request_from_leader::<Response>(this.consensus().timing.write_timeout, request);
             let (index, replies) = response.await.ok().flatten().unzip();
+
+            // After a leader change, the batch has a newer request, whose replies must not be replaced.
             let inner = &mut *this.shared.inner.borrow_mut();
             if inner.reads.is_awaited(number) {
-                inner.forwarded_replies = (number, replies.unwrap_or_default().into());
+                let replies = replies.unwrap_or_default().into();
+                inner.forwarded_replies = ForwardedReplies { request: number, replies };
                 inner.reads.on_response(number, index);
                 this.shared.wakeup.notify_one();
             }
@@ -171,12 +195,10 @@ impl Replica {
             false => self.until_read_index().await?,
             true => self.consensus().clock().now_ms(),
         };
+
+        // Each read takes the next number, so the seed must leave room above it.
         let seed = self.seed() >> 1;
-        Some(
-            self.with_keyspace_on_executor(move |state| {
-                crate::codec::encode(&reads.execute(&elements, state, now_ms, seed))
-            })
-            .await,
-        )
+        let execute = move |state: &Keyspace| encode(&reads.execute(&elements, state, now_ms, seed));
+        Some(self.with_keyspace_on_executor(execute).await)
     }
 }

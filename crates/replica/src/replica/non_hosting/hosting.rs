@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_env::{Budget, Charge, Instant, MemoryUse};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::{BlockedId, Interest, Keyspace, KeyspaceEvent};
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
@@ -31,8 +31,9 @@ const KEPT_TTL: Duration = Duration::from_secs(30);
 /// The minimum interval between progress updates that carry nothing else, for a node that waits for them to
 /// pass a read index.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(2);
-/// The same for a node that forwards its reads, and wakes blocked clients by them. It is multiplied by the
-/// number of subscribers, so that a leader sends no more updates as the cluster grows.
+/// The minimum interval between such updates for a node that forwards its reads, and wakes blocked clients by
+/// them. It is multiplied by the number of subscribers, so that a leader sends no more updates as the cluster
+/// grows.
 const IDLE_PROGRESS_INTERVAL: Duration = Duration::from_millis(5);
 /// A subscriber with more unread messages is disconnected when memory is short.
 const UNREAD_MAX: usize = 16;
@@ -50,26 +51,64 @@ pub(in crate::replica) struct Hosting {
     figures: ShardSize,
 }
 
+/// The recent messages for one non-hosting node, which a new subscription may have missed.
 struct RetainedReplies {
-    /// Each message with its log index, and whether that entry was a batch of the non-hosting node.
-    messages: VecDeque<(u64, bool, Bytes)>,
+    messages: VecDeque<RetainedMessage>,
+    /// The number of messages with `is_batch`.
     batches: usize,
+    /// The total length of the messages.
     bytes: usize,
     charge: Charge,
+    /// When the last message was added.
     since: Instant,
 }
 
+struct RetainedMessage {
+    /// The index of the entry that has caused it.
+    index: u64,
+    /// That entry was a batch of the non-hosting node, and apply has executed it.
+    is_batch: bool,
+    bytes: Bytes,
+}
+
+impl RetainedReplies {
+    /// Adds a message, and drops the oldest ones beyond the limits.
+    fn push(&mut self, message: RetainedMessage) {
+        self.batches += usize::from(message.is_batch);
+        self.bytes += message.bytes.len();
+        self.messages.push_back(message);
+
+        // The node sent this batch only after it had the replies to all but its last few.
+        while (self.batches > IN_FLIGHT_MAX || self.bytes > KEPT_BYTES_MAX)
+            && let Some(oldest) = self.messages.pop_front()
+        {
+            self.batches -= usize::from(oldest.is_batch);
+            self.bytes -= oldest.bytes.len();
+        }
+        debug_assert!(
+            self.batches <= IN_FLIGHT_MAX && self.bytes <= KEPT_BYTES_MAX,
+            "the replies retained for a node are bounded"
+        );
+        self.charge.set(self.bytes);
+    }
+}
+
+/// The leader's end of the connection to one non-hosting node.
 struct Subscription {
+    /// The start count of that node.
     start: u64,
     sender: mpsc::Sender<Bytes>,
     remote_requests: Rc<RemoteRequests>,
+    /// The encoded messages that the next write carries. The node processes them together.
     unsent: Vec<u8>,
+    /// The node has tracking clients, and needs every key change.
     tracks: bool,
     /// The node has asked about the keys of a blocked cross-shard command. It asks again whenever the shard
     /// makes progress.
     has_blocked_clients: bool,
-    /// The last applied index that was reported to the node, and when.
-    reported: (u64, Instant),
+    /// The last applied index that was reported to the node.
+    reported_index: u64,
+    reported_at: Instant,
 }
 
 /// A message that is charged to the memory budget until it is written.
@@ -92,18 +131,44 @@ impl Subscription {
     /// When the next progress update is due. `None` if there is no progress, or if the node can wait for the
     /// next heartbeat.
     fn progress_due(&self, state: &Keyspace, subscribers: usize) -> Option<Instant> {
-        let interval = match self.tracks || !state.level().scales_out {
-            true => Some(PROGRESS_INTERVAL),
-            false => self.has_blocked_clients.then(|| IDLE_PROGRESS_INTERVAL * subscribers as u32),
+        let forwards_reads = !self.tracks && state.level().scales_out;
+        let interval = if !forwards_reads {
+            PROGRESS_INTERVAL
+        } else if self.has_blocked_clients {
+            IDLE_PROGRESS_INTERVAL * subscribers as u32
+        } else {
+            return None;
         };
-        interval.filter(|_| self.reported.0 != state.index()).map(|interval| self.reported.1 + interval)
+        (self.reported_index != state.index()).then(|| self.reported_at + interval)
+    }
+
+    /// Sends the queued messages, and the leader's position after them. Returns false if the subscription
+    /// must be closed.
+    fn flush(&mut self, state: &Keyspace, memory: &Budget) -> bool {
+        self.reported_index = state.index();
+        self.reported_at = Instant::now();
+        self.push(&ToNonHost::Progress(state.position()));
+
+        let bytes = std::mem::take(&mut self.unsent);
+        let mut charge = memory.charge(MemoryUse::Replies);
+        let is_within_budget = charge.try_set(bytes.len());
+        if !is_within_budget && self.sender.max_capacity() - self.sender.capacity() >= UNREAD_MAX {
+            return false;
+        }
+        self.sender.try_send(Bytes::from_owner(Charged { bytes, _charge: charge })).is_ok()
     }
 }
 
 impl Hosting {
     pub(in crate::replica) fn new(memory: Budget) -> Self {
-        let (is_on, kept, subscriptions, pulses, figures) = Default::default();
-        Self { is_on, kept, subscriptions, memory, heartbeats: pulses, figures }
+        Self {
+            is_on: false,
+            kept: BTreeMap::new(),
+            subscriptions: BTreeMap::new(),
+            memory,
+            heartbeats: 0,
+            figures: ShardSize::default(),
+        }
     }
 
     /// Whether replies for node `id` must be recorded, because it may be non-hosting when it would apply the
@@ -117,13 +182,14 @@ impl Hosting {
         self.is_on && id != 0 && id != me && (self.subscriptions.contains_key(&id) || !stays())
     }
 
+    /// Retains a message about the entry `index`, and queues it if the node is subscribed here.
     fn keep(&mut self, non_hosting: NodeId, index: u64, is_batch: bool, message: &ToNonHost) {
         let message = encode(message);
         match self.subscriptions.get_mut(&non_hosting) {
             Some(subscription) => subscription.unsent.extend_from_slice(&message),
-            None if is_injected(Bug::OnlyLeaderKeepsReplies) => return,
-            None => {}
+            None => inject!(OnlyLeaderKeepsReplies => return),
         }
+
         let since = Instant::now();
         let kept = self.kept.entry(non_hosting).or_insert_with(|| RetainedReplies {
             messages: VecDeque::new(),
@@ -132,16 +198,8 @@ impl Hosting {
             charge: self.memory.charge(MemoryUse::Replies),
             since,
         });
-        (kept.since, kept.batches, kept.bytes) =
-            (since, kept.batches + usize::from(is_batch), kept.bytes + message.len());
-        kept.messages.push_back((index, is_batch, message));
-        // The node sent this batch only after it had the replies to all but its last few.
-        while (kept.batches > IN_FLIGHT_MAX || kept.bytes > KEPT_BYTES_MAX)
-            && let Some((_, was_batch, message)) = kept.messages.pop_front()
-        {
-            (kept.batches, kept.bytes) = (kept.batches - usize::from(was_batch), kept.bytes - message.len());
-        }
-        kept.charge.set(kept.bytes);
+        kept.since = since;
+        kept.push(RetainedMessage { index, is_batch, bytes: message });
     }
 
     /// Retains the recordings of an applied entry, and queues them and its events for subscribers.
@@ -154,12 +212,21 @@ impl Hosting {
         let mut origin = None;
         for (non_hosting, recording) in recordings {
             let is_batch = !recording.is_skipped();
-            origin = is_batch.then_some(non_hosting).or(origin);
+            if is_batch {
+                debug_assert!(origin.is_none(), "an entry is the batch of one gateway node");
+                origin = Some(non_hosting);
+            }
             self.keep(non_hosting, state.index(), is_batch, &ToNonHost::Entry(state.position(), recording));
         }
-        for (non_hosting, subscription) in
-            self.subscriptions.iter_mut().filter(|_| !is_injected(Bug::NonHostingGetsNoEvents))
-        {
+        self.queue_events(events, origin);
+    }
+
+    /// Queues the events of an entry for the subscribers that want them. `origin` is its gateway node, if
+    /// that is non-hosting.
+    fn queue_events(&mut self, events: &[KeyspaceEvent], origin: Option<NodeId>) {
+        inject!(NonHostingGetsNoEvents => return);
+
+        for (non_hosting, subscription) in &mut self.subscriptions {
             let wanted = events.iter().filter(|item| {
                 subscription.tracks
                     || matches!(item, KeyspaceEvent::Message { .. } | KeyspaceEvent::Notification { .. })
@@ -171,15 +238,16 @@ impl Hosting {
         }
     }
 
+    /// Hands a blocked command whose key has moved back to its non-hosting gateway node.
     pub(in crate::replica) fn displaced(&mut self, waiter: BlockedId, index: u64, payload: Vec<u8>) {
         self.keep(waiter.node, index, false, &ToNonHost::Displaced(waiter, payload.into()));
     }
 
+    /// Reminds a subscriber to fetch the data that is ready for its blocked command.
     pub(in crate::replica) fn notify_ready(&mut self, waiter: BlockedId) {
-        self.subscriptions
-            .get_mut(&waiter.node)
-            .into_iter()
-            .for_each(|subscription| subscription.push(&ToNonHost::Ready(waiter)));
+        if let Some(subscription) = self.subscriptions.get_mut(&waiter.node) {
+            subscription.push(&ToNonHost::Ready(waiter));
+        }
     }
 
     /// The subscribed nodes, with their start counts.
@@ -190,7 +258,9 @@ impl Hosting {
     /// Sends changed settings or users to all subscribers.
     pub(in crate::replica) fn send_metadata(&mut self, state: &Keyspace) {
         self.is_on |= state.may_have_non_hosts();
-        self.subscriptions.values_mut().for_each(|subscription| subscription.push(&metadata_message(state)));
+        for subscription in self.subscriptions.values_mut() {
+            subscription.push(&metadata_message(state));
+        }
     }
 
     /// The kinds of events that the subscribers want.
@@ -218,18 +288,12 @@ impl Hosting {
     pub(in crate::replica) fn send(&mut self, state: &Keyspace) {
         let subscribers = self.subscriptions.len();
         self.subscriptions.retain(|_, subscription| {
-            if subscription.unsent.is_empty()
-                && subscription.progress_due(state, subscribers).is_none_or(|due| Instant::now() < due)
-            {
+            let can_wait = subscription.unsent.is_empty()
+                && subscription.progress_due(state, subscribers).is_none_or(|due| Instant::now() < due);
+            if can_wait {
                 return true;
             }
-            subscription.reported = (state.index(), Instant::now());
-            subscription.push(&ToNonHost::Progress(state.position()));
-            let (bytes, mut charge) =
-                (std::mem::take(&mut subscription.unsent), self.memory.charge(MemoryUse::Replies));
-            (charge.try_set(bytes.len())
-                || subscription.sender.max_capacity() - subscription.sender.capacity() < UNREAD_MAX)
-                && subscription.sender.try_send(Bytes::from_owner(Charged { bytes, _charge: charge })).is_ok()
+            subscription.flush(state, &self.memory)
         });
     }
 
@@ -245,20 +309,13 @@ impl Hosting {
             self.heartbeats = 0;
             return;
         }
+
         if self.heartbeats.is_multiple_of(HEARTBEATS_PER_COUNT) {
-            let databases =
-                (0..state.databases()).map(|db| (db, state.stats(db))).filter(|(_, stats)| stats.keys > 0);
-            self.figures = ShardSize { databases: databases.collect(), ..ShardSize::of(state) };
-            // Nodes that support only cluster version 6 cannot decode this message.
-            if state.level().follows_redis_8_8 {
-                #[expect(clippy::disallowed_methods, reason = "the figure is for INFO")]
-                let keys =
-                    self.figures.databases.keys().map(|db| (*db, state.keys_with_expiring_members(*db)));
-                let message = ToNonHost::ExpiringMembers(keys.collect());
-                self.subscriptions.values_mut().for_each(|subscription| subscription.push(&message));
-            }
+            self.update_figures(state);
         }
-        (self.heartbeats, self.figures.memory_is_short) = (self.heartbeats + 1, memory_is_short);
+        self.heartbeats += 1;
+        self.figures.memory_is_short = memory_is_short;
+
         for (non_hosting, subscription) in &mut self.subscriptions {
             let has_leftovers = state.has_blocked_before(*non_hosting, subscription.start)
                 || state.has_txns_before(*non_hosting, subscription.start);
@@ -267,6 +324,23 @@ impl Hosting {
                 figures: self.figures.clone(),
                 has_leftovers,
             });
+        }
+    }
+
+    /// Counts the keys of the shard for the next heartbeats.
+    fn update_figures(&mut self, state: &Keyspace) {
+        let databases =
+            (0..state.databases()).map(|db| (db, state.stats(db))).filter(|(_, stats)| stats.keys > 0);
+        self.figures = ShardSize { databases: databases.collect(), ..ShardSize::of(state) };
+
+        // Nodes that support only cluster version 6 cannot decode this message.
+        if state.level().follows_redis_8_8 {
+            #[expect(clippy::disallowed_methods, reason = "the figure is for INFO")]
+            let keys = self.figures.databases.keys().map(|db| (*db, state.keys_with_expiring_members(*db)));
+            let message = ToNonHost::ExpiringMembers(keys.collect());
+            for subscription in self.subscriptions.values_mut() {
+                subscription.push(&message);
+            }
         }
     }
 }
@@ -281,22 +355,26 @@ impl Replica {
         self,
         non_hosting: NodeId,
         start: u64,
-        Pipe { tx: line, mut rx }: Pipe,
+        Pipe { tx: sender, mut rx }: Pipe,
     ) {
         let Some(Ok(ToHost::Subscribe(index))) = rx.recv().await.map(|bytes| decode(&bytes)) else { return };
         let remote_requests = Rc::<RemoteRequests>::default();
         let subscription = Subscription {
             start,
-            sender: line,
+            sender,
             remote_requests: remote_requests.clone(),
             unsent: Vec::new(),
             tracks: false,
             has_blocked_clients: false,
-            reported: (index, Instant::now()),
+            reported_index: index,
+            reported_at: Instant::now(),
         };
         self.accept_subscription(non_hosting, subscription);
+
+        // A request that may wait gets its own task, so that it does not delay the node's other requests.
         let respond = |number: u64, answer: Pin<Box<dyn Future<Output = Option<Bytes>>>>| {
-            let (this, remote_requests) = (self.clone(), remote_requests.clone());
+            let this = self.clone();
+            let remote_requests = remote_requests.clone();
             spawn_local(async move {
                 let Some(answer) = answer.await else { return };
                 this.with_subscription(non_hosting, &remote_requests, |subscription| {
@@ -304,15 +382,19 @@ impl Replica {
                 });
             });
         };
+
         while let Some(Ok(message)) = rx.recv().await.map(|bytes| decode(&bytes)) {
             self.consensus().host_state.note_non_hosting(non_hosting);
-            let (this, remote_requests) = (self.clone(), remote_requests.clone());
+            let this = self.clone();
+            let remote_requests = remote_requests.clone();
             match message {
                 ToHost::Subscribe(_) => return,
                 ToHost::Keepalive { tracks, pins } => {
                     self.with_subscription(non_hosting, &remote_requests, |subscription| {
                         remote_requests.keep_only(&pins);
-                        if !std::mem::replace(&mut subscription.tracks, tracks) && tracks {
+                        let began_tracking = tracks && !subscription.tracks;
+                        subscription.tracks = tracks;
+                        if began_tracking {
                             subscription.push(&ToNonHost::Tracks);
                         }
                     })
@@ -356,22 +438,27 @@ impl Replica {
     fn accept_subscription(&self, non_hosting: NodeId, mut subscription: Subscription) {
         let view = self.consensus().view();
         let inner = &mut *self.shared.inner.borrow_mut();
-        if !view.is_leader
-            || inner.target.term != view.term
-            || inner.applied_term != view.term
-            || inner.keyspace.is_metadata_only()
-        {
+        let leads = view.is_leader && inner.target.term == view.term;
+        let has_applied_earlier_terms = inner.applied_term == view.term;
+        if !leads || !has_applied_earlier_terms || inner.keyspace.is_metadata_only() {
             return;
         }
+
+        // The retained replies go before `CaughtUp`, which fails the applied batches that still have no
+        // reply.
         let Inner { hosting, keyspace, dispatcher, .. } = inner;
         subscription.push(&metadata_message(keyspace));
         let kept = hosting.kept.get(&non_hosting).into_iter().flat_map(|kept| &kept.messages);
-        kept.filter(|(index, ..)| *index > subscription.reported.0)
-            .for_each(|(.., message)| subscription.unsent.extend_from_slice(message));
+        for message in kept {
+            if message.index > subscription.reported_index {
+                subscription.unsent.extend_from_slice(&message.bytes);
+            }
+        }
         subscription.push(&ToNonHost::CaughtUp(
             keyspace.gateway_cursor(non_hosting),
             keyspace.blocked_clients_of(non_hosting, subscription.start),
         ));
+
         hosting.is_on = true;
         hosting.subscriptions.insert(non_hosting, subscription);
         hosting.send_heartbeat(keyspace, &view, hosting.figures.memory_is_short);
@@ -387,16 +474,15 @@ impl Replica {
         f: impl FnOnce(&mut Subscription),
     ) {
         let Inner { hosting, dispatcher, .. } = &mut *self.shared.inner.borrow_mut();
-        if let Some(subscription) = hosting
-            .subscriptions
-            .get_mut(&non_hosting)
-            .filter(|subscription| Rc::ptr_eq(&subscription.remote_requests, remote_requests))
-        {
-            f(subscription);
-            if !subscription.unsent.is_empty() {
-                self.shared.wakeup.notify_one();
-            }
-            dispatcher.non_hosting_interest = hosting.interest();
+        let Some(subscription) = hosting.subscriptions.get_mut(&non_hosting) else { return };
+        if !Rc::ptr_eq(&subscription.remote_requests, remote_requests) {
+            return;
         }
+
+        f(subscription);
+        if !subscription.unsent.is_empty() {
+            self.shared.wakeup.notify_one();
+        }
+        dispatcher.non_hosting_interest = hosting.interest();
     }
 }

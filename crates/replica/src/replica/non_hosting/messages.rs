@@ -13,6 +13,7 @@ use super::recorded_replies::{Recording, WireEvent};
 use super::remote_requests::RemoteRequest;
 use crate::raft::consensus::RaftView;
 
+/// A message from a non-hosting node. A request starts with its ID, which [`ToNonHost::Response`] repeats.
 #[derive(Serialize, Deserialize)]
 pub(super) enum ToHost {
     /// The first message. The node has seen everything up to this index.
@@ -35,6 +36,7 @@ pub(super) enum ToHost {
     Accessed(Vec<(usize, Vec<u8>)>),
 }
 
+/// An item of a message from the leader.
 #[derive(Serialize, Deserialize)]
 pub(super) enum ToNonHost {
     /// Settings and users, as a metadata-only snapshot.

@@ -28,7 +28,7 @@ use std::io;
 use std::rc::Weak;
 
 use bytes::Bytes;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::{BlockedId, DatabaseStats, GatewayCursor, Keyspace, NoHost};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, spawn_local};
@@ -42,6 +42,15 @@ use crate::write::outbox::Target;
 pub(super) use hosting::Hosting;
 pub use messages::ShardSize;
 pub(super) use recorded_replies::RecordingHost;
+
+/// Lets the local log of a node that has received a copy catch up with the leader's stream, which is always a
+/// little ahead of it.
+struct CatchUp {
+    /// The index that the leader had reported at the last keepalive.
+    target: u64,
+    /// The local log has reached `target`, so a short pause of the stream lets it reach the rest.
+    is_close: bool,
+}
 
 /// The state of a non-hosting replica. While it exists, sessions see a metadata-only keyspace at the position
 /// that the leader last reported.
@@ -61,8 +70,7 @@ pub(super) struct NonHosting {
     expiring_members: BTreeMap<usize, usize>,
     /// Whether the leader was asked to report every key change.
     tracks: bool,
-    /// The leader's reported index at the last sweep, and whether the local log has reached it since.
-    catch_up_target: (u64, bool),
+    catch_up: CatchUp,
 }
 
 impl Drop for NonHosting {
@@ -83,10 +91,10 @@ impl Replica {
     #[must_use]
     pub fn shard_size(&self) -> ShardSize {
         let inner = self.shared.inner.borrow();
-        inner
-            .non_hosting
-            .as_ref()
-            .map_or_else(|| ShardSize::of(&inner.keyspace), |non_hosting| non_hosting.figures.clone())
+        match &inner.non_hosting {
+            Some(non_hosting) => non_hosting.figures.clone(),
+            None => ShardSize::of(&inner.keyspace),
+        }
     }
 
     /// The statistics of one database. On a non-hosting node they are a moment old.
@@ -118,35 +126,31 @@ impl Replica {
             non_hosting.own = own;
             return self.publish_copy_status(&inner);
         }
+
         tracing::info!("this node does not host this shard: other nodes serve it");
         let figures = ShardSize::of(&inner.keyspace);
         inner.keyspace.exclusive().drop_data();
         inner.digests.drop_requests();
         inner.hosting.close_subscriptions();
-        let subscription = spawn_local(tracing::Instrument::instrument(
-            self.clone().run_subscription(),
-            self.consensus().span(),
-        ))
-        .abort_handle();
-        let (line, asked, questions, pins, tracks) = Default::default();
+
+        let run = tracing::Instrument::instrument(self.clone().run_subscription(), self.consensus().span());
         inner.non_hosting = Some(Box::new(NonHosting {
             own,
-            subscription,
-            sender: line,
-            pending: asked,
-            last_request_id: questions,
-            pins,
+            subscription: spawn_local(run).abort_handle(),
+            sender: None,
+            pending: BTreeMap::new(),
+            last_request_id: 0,
+            pins: Vec::new(),
             figures,
             expiring_members: BTreeMap::new(),
-            tracks,
-            catch_up_target: (u64::MAX, false),
+            tracks: false,
+            catch_up: CatchUp { target: u64::MAX, is_close: false },
         }));
         inner.reset_for_new_keyspace();
-        self.consensus().host_state.set_leader_view(Some(RaftView {
-            leader: None,
-            is_leader: false,
-            ..self.consensus().view()
-        }));
+
+        // From here on, only the subscription's heartbeats name the leader.
+        let view = RaftView { leader: None, is_leader: false, ..self.consensus().view() };
+        self.consensus().host_state.set_leader_view(Some(view));
         self.publish_copy_status(&inner);
         drop(inner);
         self.set_target(Target::default());
@@ -160,6 +164,7 @@ impl Replica {
         let Inner { non_hosting: Some(non_hosting), membership, growth, identity, .. } = &mut *inner else {
             return Ok(Some(entry));
         };
+
         match entry.payload {
             CommittedPayload::Batch(bytes) if !non_hosting.own.is_metadata_only() => {
                 super::apply::header_of(entry.index, &bytes, identity.max_level())?;
@@ -175,29 +180,32 @@ impl Replica {
                 non_hosting.own.apply_blank(entry.index, entry.term);
             }
         }
+
+        let has_data = !non_hosting.own.is_metadata_only();
         // Backups identify a position by its digest where no batch precedes it, as after a recovery.
-        if !non_hosting.own.is_metadata_only() {
+        if has_data {
             self.consensus().digests.record(non_hosting.own.index(), non_hosting.own.digest());
         }
-        non_hosting.catch_up_target.1 =
-            !non_hosting.own.is_metadata_only() && entry.index >= non_hosting.catch_up_target.0;
+        non_hosting.catch_up.is_close = has_data && entry.index >= non_hosting.catch_up.target;
+
         drop(inner);
         self.host_if_caught_up().map(|()| None)
     }
 
-    /// Switches to hosting once the local state has everything that clients have seen.
+    /// Switches to hosting once the local state has everything that clients have seen. An earlier switch
+    /// would show them an older state than the replies that they already have.
     fn host_if_caught_up(&self) -> io::Result<()> {
         let mut inner = self.shared.inner.borrow_mut();
-        let seen = if is_injected(Bug::NewReplicaServesEarly) { 0 } else { inner.keyspace.index() };
-        let Some(mut non_hosting) = inner
-            .non_hosting
-            .take_if(|non_hosting| !non_hosting.own.is_metadata_only() && non_hosting.own.index() >= seen)
-        else {
+        let seen = inner.index_seen_by_clients();
+        let has_caught_up = |own: &Keyspace| !own.is_metadata_only() && own.index() >= seen;
+        let Some(mut non_hosting) = inner.non_hosting.take_if(|state| has_caught_up(&state.own)) else {
             return Ok(());
         };
+
         tracing::info!(shard = inner.shard, "this node now hosts the shard");
         self.consensus().host_state.set_leader_view(None);
         self.replace_state(&mut inner, std::mem::replace(&mut non_hosting.own, Keyspace::new(1)))?;
+
         let target = inner.elected;
         drop(inner);
         self.set_target(target);
@@ -218,16 +226,25 @@ impl Replica {
 }
 
 impl Inner {
+    /// The index of the newest state that this node's clients may have seen.
+    fn index_seen_by_clients(&self) -> u64 {
+        inject!(NewReplicaServesEarly => return 0);
+        self.keyspace.index()
+    }
+
     /// Resynchronizes after entries were skipped, given this node's last applied batch and its commands that
     /// are still blocked. The replies of all other skipped commands are lost (R14).
     pub(super) fn reconcile(&mut self, last: Option<GatewayCursor>, waiters: &[BlockedId]) {
-        last.into_iter().for_each(|last| self.fail_lost_replies(last));
+        if let Some(last) = last {
+            self.fail_lost_replies(last);
+        }
         for (batch, failure) in self.outbox.restart_after_gap(last.unwrap_or_default()) {
             self.fail_batch(batch, failure);
         }
         self.blocked.reconcile(waiters, self.keyspace.index());
     }
 
+    /// Fails the batches up to `upto` that are still in flight. They were applied without a reply.
     fn fail_lost_replies(&mut self, upto: GatewayCursor) {
         for (batch, failure) in self.outbox.covered_by_snapshot(upto.start, upto.epoch, upto.seq) {
             self.fail_batch(batch, failure);
@@ -241,7 +258,8 @@ impl Inner {
         for run in self.parked.take_all() {
             self.outbox.resubmit(run);
         }
-        (self.metadata_seen, self.shared_metadata_seen) = (None, None);
+        self.metadata_seen = None;
+        self.shared_metadata_seen = None;
     }
 
     /// On a non-hosting node: whether the leader has reported that it is out of memory.

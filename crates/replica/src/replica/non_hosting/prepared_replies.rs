@@ -60,36 +60,39 @@ impl PreparedReplies {
         too_large: &CommandError,
         run: &mut dyn FnMut(&mut Reply<'_>),
     ) -> usize {
-        let (start, meter) = (
-            self.bytes.len(),
-            Stopwatch { begun: Instant::now(), took_ns: Cell::new(None), denial: RefCell::new(None) },
-        );
+        let start = self.bytes.len();
+        let meter = Stopwatch { begun: Instant::now(), took_ns: Cell::new(None), denial: RefCell::new(None) };
         let mut reply = Reply::neutral(&mut self.bytes).metered(Some(&meter));
         reply.draft(room);
         run(&mut reply);
+
         if reply.is_too_large() || reply.is_truncated() || self.bytes.len() - start > room {
             self.bytes.truncate(start);
             Reply::neutral(&mut self.bytes).error(too_large);
         }
-        let position = self.replies.len();
-        self.denials
-            .extend(meter.denial.take().map(|(user, reason, object)| (position, user, reason, object)));
-        self.replies.push((self.bytes.len() - start, meter.took_ns.get()));
-        self.bytes.len() - start
+
+        if let Some((user, reason, object)) = meter.denial.take() {
+            self.denials.push((self.replies.len(), user, reason, object));
+        }
+        let length = self.bytes.len() - start;
+        self.replies.push((length, meter.took_ns.get()));
+        length
     }
 
     /// Replays the replies into `host`. `commands` is the batch that this node has prepared.
     pub(super) fn replay(&self, host: &mut dyn Host, commands: &Bytes) {
-        let (mut rest, mut denials) = (&self.bytes[..], self.denials.iter().peekable());
+        let mut rest = &self.bytes[..];
+        let mut denials = self.denials.iter().peekable();
         for (position, (element, &(length, took_ns))) in elements(commands).zip(&self.replies).enumerate() {
-            let (Element::Command { args, .. }, Some(bytes)) = (&element, rest.split_off(..length)) else {
-                return;
-            };
+            let Element::Command { args, .. } = &element else { return };
+            let Some(bytes) = rest.split_off(..length) else { return };
+
             host.reply_to_prepared(self.tid, &mut |reply| {
                 reply.replay(bytes);
+
                 let Some((meter, command)) = reply.meter().zip(command::named(args)) else { return };
                 report(meter, command, args, bytes, took_ns);
-                if let Some((_, user, reason, object)) = denials.next_if(|denial| denial.0 == position) {
+                if let Some((_, user, reason, object)) = denials.next_if(|(at, ..)| *at == position) {
                     meter.denied(&Denial { user, reason: *reason, object }, CallContext::Client);
                 }
             });
@@ -99,7 +102,8 @@ impl PreparedReplies {
 
 /// Reports a command with this reply to the command statistics.
 fn report(meter: &dyn Meter, command: &'static Command, args: &[&[u8]], reply: &[u8], took_ns: Option<u64>) {
-    let (context, error) = (CallContext::Client, reply.strip_prefix(b"-").map(<[u8]>::trim_ascii_end));
+    let context = CallContext::Client;
+    let error = reply.strip_prefix(b"-").map(<[u8]>::trim_ascii_end);
     match took_ns {
         Some(ns) => {
             let begun = meter.begin().saturating_sub(ns);

@@ -14,12 +14,15 @@ use serde::{Deserialize, Serialize};
 use super::messages::ToHost;
 use crate::codec::{decode, encode};
 use crate::replica::Replica;
-use crate::write::outbox::Failure;
+use crate::write::failure::Failure;
 
 /// Defines each query as a method of [`Replica`], which a non-hosting node forwards to the leader. The order
 /// is part of the wire format, so add new queries at the end.
 macro_rules! queries {
-    ($($(#[$doc:meta])* $variant:ident: fn $name:ident($state:ident $(, $arg:ident: $kind:ty)*) -> $answer:ty $body:block)*) => {
+    ($(
+        $(#[$doc:meta])*
+        $variant:ident: fn $name:ident($state:ident $(, $arg:ident: $kind:ty)*) -> $answer:ty $body:block
+    )*) => {
         #[derive(Serialize, Deserialize)]
         pub(super) enum Query {
             $($variant($($kind),*),)*
@@ -39,7 +42,8 @@ macro_rules! queries {
             $(#[$doc])*
             pub async fn $name(&self $(, $arg: $kind)*) -> Result<$answer, CommandError> {
                 let query = |number| ToHost::Query(number, Query::$variant($(Clone::clone(&$arg)),*));
-                if self.is_non_hosting() && let Some(answer) = self.request_from_leader(self.consensus().timing.write_timeout, query).await? {
+                let limit = self.consensus().timing.write_timeout;
+                if self.is_non_hosting() && let Some(answer) = self.request_from_leader(limit, query).await? {
                     return Ok(answer);
                 }
                 Ok(self.with_keyspace(|state| $name(state $(, $arg)*)))
@@ -91,11 +95,15 @@ queries! {
 
     /// Executes a read on the keys that this shard owns. Returns the slot map and the reply in RESP2, or
     /// `None` if the read needs a later entry.
-    ReadOwn: fn read_own(state, user: u64, db: usize, args: Vec<Vec<u8>>, now_ms: u64, seed: u64) -> Option<(String, Bytes)> {
-        let (mut bytes, args) = (Vec::new(), args.iter().map(Vec::as_slice).collect::<Vec<_>>());
+    ReadOwn: fn read_own(
+        state, user: u64, db: usize, args: Vec<Vec<u8>>, now_ms: u64, seed: u64
+    ) -> Option<(String, Bytes)> {
+        let args: Vec<_> = args.iter().map(Vec::as_slice).collect();
+        let mut bytes = Vec::new();
         let reply = &mut Reply::new(&mut bytes, Protocol::Resp2);
         let outcome = state.read_as_user(user, db, &args, now_ms, seed, reply);
         reply.finish(0);
+
         (outcome == ReadOutcome::Done).then_some((state.slot_map()?.to_string(), bytes.into()))
     }
 
@@ -124,7 +132,9 @@ queries! {
 
     /// A remote read that leaves out the values above a size, and lists their keys. It needs cluster
     /// version 9.
-    ReadSmall: fn read_small(state, wanted: RemoteRead, value_bytes_max: usize, time_ms: u64) -> Option<SmallValues> {
+    ReadSmall: fn read_small(
+        state, wanted: RemoteRead, value_bytes_max: usize, time_ms: u64
+    ) -> Option<SmallValues> {
         let (snapshot, large) = state.remote_read_of_small(wanted, value_bytes_max, time_ms)?;
         Some((snapshot.into(), large))
     }
@@ -141,17 +151,19 @@ type SmallValues = (Bytes, Vec<LargeValue>);
 /// A query that the leader answers behind a read index, since cluster version 9.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum CurrentQuery {
+    /// The remote read, the size of the largest value to include, and the keys whose versions are wanted.
     Read(RemoteRead, usize, Vec<(usize, Vec<u8>)>),
+    /// The versions that the node has read, and the time of its read.
     AreUnchanged(Vec<KeyVersion>, u64),
 }
 
 impl CurrentQuery {
     fn answer(self, state: &Keyspace) -> Bytes {
         match self {
-            Self::Read(wanted, value_bytes_max, keys) => encode(&(
-                read_small(state, wanted, value_bytes_max, state.time_ms()),
-                state.key_versions(keys),
-            )),
+            Self::Read(wanted, value_bytes_max, keys) => {
+                let values = read_small(state, wanted, value_bytes_max, state.time_ms());
+                encode(&(values, state.key_versions(keys)))
+            }
             Self::AreUnchanged(versions, now_ms) => {
                 encode(&versions.iter().all(|seen| state.is_entirely_unchanged(seen, now_ms)))
             }
@@ -160,7 +172,7 @@ impl CurrentQuery {
 }
 
 impl Replica {
-    /// Like [`Self::read_small`] behind a read index, together with the versions of these keys.
+    /// Waits for a read index, and then performs [`Self::read_small`]. Also returns the versions of `keys`.
     pub async fn read_current(
         &self,
         wanted: RemoteRead,
@@ -175,6 +187,7 @@ impl Replica {
         self.query_current(CurrentQuery::AreUnchanged(versions, now_ms)).await
     }
 
+    /// Runs a query behind a read index: on the leader if this node is non-hosting, and otherwise here.
     async fn query_current<T: DeserializeOwned>(&self, query: CurrentQuery) -> Result<T, CommandError> {
         let message = |number| ToHost::CurrentQuery(number, query.clone());
         if self.is_non_hosting()
@@ -183,6 +196,7 @@ impl Replica {
         {
             return Ok(answer);
         }
+
         let answer = self.serve_current_query(query).await.and_then(|answer| decode(&answer).ok());
         answer.ok_or_else(|| Failure::NoQuorum.error())
     }
@@ -200,8 +214,9 @@ impl Replica {
     pub fn record_accesses(&self, keys: Vec<(usize, Vec<u8>)>) {
         let inner = self.shared.inner.borrow();
         let Some(non_hosting) = &inner.non_hosting else { return inner.keyspace.record_accesses(&keys) };
-        if let Some(sender) =
-            non_hosting.sender.as_ref().filter(|_| inner.keyspace.level().answers_remote_calls)
+
+        if let Some(sender) = &non_hosting.sender
+            && inner.keyspace.level().answers_remote_calls
         {
             _ = sender.try_send(encode(&ToHost::Accessed(keys)));
         }

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::prepared_replies::PreparedReplies;
 use crate::types::NodeId;
+use crate::write::command_buffer::Args;
 
 /// The limit on one entry's replies for non-hosting nodes. Every replica produces and retains them.
 const REPLIES_BYTES_MAX: usize = 256 << 20;
@@ -27,7 +28,8 @@ const TOO_LARGE: CommandError = CommandError::fixed(
      less, or at a node that QUORATE SHARDS names. What the command has written stays",
 );
 /// The number of arguments, and of bytes per argument, that are recorded for statistics.
-const SHOWN: (usize, usize) = (64, 256);
+const SHOWN_ARGS_MAX: usize = 64;
+const SHOWN_ARG_BYTES_MAX: usize = 256;
 /// The limit on recorded meter calls from scripts, per reply.
 const NOTES_MAX: usize = 10_000;
 
@@ -42,13 +44,19 @@ pub(in crate::replica) struct Recording {
 /// A recorded call of a [`Host`].
 #[derive(Serialize, Deserialize)]
 enum Call {
+    /// [`Host::before`]
     Before(usize),
+    /// [`Host::reply`]
     Reply(usize, RecordedReply),
+    /// [`Host::local`]
     Local(usize, u64),
+    /// [`Host::blocked`]
     Waits(usize, BlockedId, u64),
     /// The command did not run. The flag means that it was rerouted.
     Stopped(usize, bool),
+    /// [`Host::reply_to_blocked`]
     Waiter(BlockedId, RecordedReply),
+    /// [`Host::fetch_needed`]
     Called(BlockedId),
     /// Since cluster version 7.
     Prepared(PreparedReplies),
@@ -103,6 +111,7 @@ impl<'a> RecordingHost<'a> {
         self.recordings.entry(non_hosting).or_default().calls.push(call);
     }
 
+    /// Records a reply, or an error in its place if the entry's replies exceed their limit.
     fn record(&mut self, run: &mut dyn FnMut(&mut Reply<'_>)) -> RecordedReply {
         let room = self.bytes_left.max(ROOM_MIN);
         let written = RecordedReply::record(room, run).unwrap_or_else(|mut too_large| {
@@ -123,7 +132,9 @@ impl<'a> RecordingHost<'a> {
 impl Host for RecordingHost<'_> {
     fn before(&mut self, n: usize, keyspace: &Keyspace) {
         self.own.before(n, keyspace);
-        self.origin.into_iter().for_each(|non_hosting| self.put(non_hosting, Call::Before(n)));
+        if let Some(non_hosting) = self.origin {
+            self.put(non_hosting, Call::Before(n));
+        }
     }
 
     fn reply(&mut self, n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
@@ -156,6 +167,7 @@ impl Host for RecordingHost<'_> {
         if !(self.is_non_hosting)(waiter.node) {
             return self.own.reply_to_blocked(waiter, run);
         }
+
         let mut is_answer = false;
         let written = self.record(&mut |reply| is_answer = run(reply));
         if is_answer {
@@ -188,7 +200,10 @@ impl Host for RecordingHost<'_> {
 
     fn begin_parallel(&mut self, n: usize, count: usize) -> Option<Vec<Option<ReplyFormat>>> {
         // The protocol of a client of another node is not known here.
-        self.origin.is_none().then(|| self.own.begin_parallel(n, count)).flatten()
+        if self.origin.is_some() {
+            return None;
+        }
+        self.own.begin_parallel(n, count)
     }
 
     fn end_parallel(&mut self) {
@@ -200,11 +215,16 @@ impl Host for RecordingHost<'_> {
     }
 }
 
-struct MeterRecorder(RefCell<Vec<MeterCall>>, Instant);
+/// A [`Meter`] that records its calls.
+struct MeterRecorder {
+    notes: RefCell<Vec<MeterCall>>,
+    began: Instant,
+}
 
 impl MeterRecorder {
+    /// Records a call. Those from scripts are limited, because a script can make any number of them.
     fn put(&self, place: CallContext, note: impl FnOnce() -> MeterCall) {
-        let mut notes = self.0.borrow_mut();
+        let mut notes = self.notes.borrow_mut();
         if place != CallContext::Script || notes.len() < NOTES_MAX {
             notes.push(note());
         }
@@ -213,7 +233,7 @@ impl MeterRecorder {
 
 impl Meter for MeterRecorder {
     fn begin(&self) -> u64 {
-        self.1.elapsed().as_nanos() as u64
+        self.began.elapsed().as_nanos() as u64
     }
 
     fn reads(&self, _: &'static Command, args: &[&[u8]], at: u64) {
@@ -231,17 +251,13 @@ impl Meter for MeterRecorder {
     }
 
     fn rejected(&self, command: Option<&'static Command>, place: CallContext, error: &str) {
-        self.put(place, || {
-            MeterCall::Rejected(
-                command.map_or("", |command| command.name).to_owned(),
-                place,
-                error.to_owned(),
-            )
-        });
+        let name = command.map_or("", |command| command.name);
+        self.put(place, || MeterCall::Rejected(name.to_owned(), place, error.to_owned()));
     }
 
     fn end(&self, &FinishedCommand { begun, args, context: place, error, .. }: &FinishedCommand<'_>) {
-        let line = args.iter().take(SHOWN.0).map(|arg| arg[..arg.len().min(SHOWN.1)].to_vec());
+        let line =
+            args.iter().take(SHOWN_ARGS_MAX).map(|arg| arg[..arg.len().min(SHOWN_ARG_BYTES_MAX)].to_vec());
         let took_ns = self.begin().saturating_sub(begun);
         self.put(place, || MeterCall::End {
             line: line.collect(),
@@ -274,6 +290,7 @@ impl Recording {
         prepared: &BTreeMap<TxnId, Bytes>,
         metadata_only: &Keyspace,
     ) {
+        // A recording has only the position of a parked command. The command comes from this node's batch.
         let mut sent = batch.into_iter().flat_map(elements).enumerate();
         for call in &self.calls {
             match *call {
@@ -292,7 +309,9 @@ impl Recording {
                 }),
                 Call::Called(waiter) => host.fetch_needed(waiter),
                 Call::Prepared(ref replies) => {
-                    prepared.get(&replies.tid).into_iter().for_each(|commands| replies.replay(host, commands))
+                    if let Some(commands) = prepared.get(&replies.tid) {
+                        replies.replay(host, commands);
+                    }
                 }
             }
         }
@@ -302,13 +321,18 @@ impl Recording {
 impl RecordedReply {
     /// Records what `run` writes. If that exceeds `room` bytes, the error has only the calls of the meter.
     pub(super) fn record(room: usize, run: &mut dyn FnMut(&mut Reply<'_>)) -> Result<Self, Self> {
-        let (mut bytes, notes) = (Vec::new(), MeterRecorder(RefCell::default(), Instant::now()));
-        let mut reply = Reply::neutral(&mut bytes).metered(Some(&notes));
+        let mut bytes = Vec::new();
+        let meter = MeterRecorder { notes: RefCell::default(), began: Instant::now() };
+        let mut reply = Reply::neutral(&mut bytes).metered(Some(&meter));
         reply.draft(room);
         run(&mut reply);
-        match reply.is_too_large() || reply.is_truncated() || bytes.len() > room {
-            true => Err(Self { bytes: Bytes::new(), notes: notes.0.take() }),
-            false => Ok(Self { bytes: bytes.into(), notes: notes.0.take() }),
+
+        let is_too_large = reply.is_too_large() || reply.is_truncated() || bytes.len() > room;
+        let notes = meter.notes.take();
+        if is_too_large {
+            Err(Self { bytes: Bytes::new(), notes })
+        } else {
+            Ok(Self { bytes: bytes.into(), notes })
         }
     }
 
@@ -316,13 +340,18 @@ impl RecordedReply {
         self.bytes.len()
     }
 
+    /// Writes the reply in the client's protocol, and repeats the recorded calls on the client's meter.
     pub(in crate::replica) fn play(&self, reply: &mut Reply<'_>) {
         reply.replay(&self.bytes);
+
         let Some(meter) = reply.meter() else { return };
         let with_line = |line: &[Vec<u8>], f: &dyn Fn(&'static Command, &[&[u8]])| {
-            let args: crate::write::command_buffer::Args<'_> = line.iter().map(Vec::as_slice).collect();
-            command::named(&args).into_iter().for_each(|command| f(command, &args));
+            let args: Args<'_> = line.iter().map(Vec::as_slice).collect();
+            if let Some(command) = command::named(&args) {
+                f(command, &args);
+            }
         };
+
         for note in &self.notes {
             match note {
                 MeterCall::Reads(line, at) => {
@@ -333,11 +362,8 @@ impl RecordedReply {
                     meter.denied(&Denial { user, reason: *reason, object }, *place)
                 }
                 MeterCall::Rejected(name, place, error) => {
-                    meter.rejected(
-                        command::named(&name.split('|').map(str::as_bytes).collect::<Vec<_>>()),
-                        *place,
-                        error,
-                    );
+                    let words: Vec<_> = name.split('|').map(str::as_bytes).collect();
+                    meter.rejected(command::named(&words), *place, error);
                 }
                 MeterCall::End { line, place, error, took_ns } => with_line(line, &|command, args| {
                     let begun = meter.begin().saturating_sub(*took_ns);

@@ -19,8 +19,9 @@ use crate::replica::backup::{PinnedSnapshot, Source};
 use crate::replica::full_digest::FullDigest;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Timeout of a request that does not scan all data. The next constant is for those that do.
+/// The timeout of a request that does not scan all data.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of a request that scans all data.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 const LEADER_CHANGED: &str = "another node has taken over one of the shards meanwhile: try again";
 
@@ -41,29 +42,35 @@ pub(super) enum RemoteRequest {
 pub(super) struct RemoteRequests {
     /// The snapshot count before the requested snapshot.
     before: Cell<Option<u64>>,
-    pins: RefCell<BTreeMap<u64, (Rc<PinnedSnapshot>, Instant)>>,
+    /// The snapshots that the node is downloading, by index.
+    pins: RefCell<BTreeMap<u64, RemotePin>>,
 }
+
+struct RemotePin {
+    snapshot: Rc<PinnedSnapshot>,
+    since: Instant,
+}
+
+/// The index and term of a pinned snapshot's last entry, and its size.
+type PinResponse = ((u64, u64), u64);
 
 impl RemoteRequests {
     /// Unpins the snapshots that are not in `wanted`, except those too recent for the node to know.
     pub(super) fn keep_only(&self, wanted: &[u64]) {
-        self.pins
-            .borrow_mut()
-            .retain(|index, (_, since)| wanted.contains(index) || since.elapsed() < REQUEST_TIMEOUT);
+        let mut pins = self.pins.borrow_mut();
+        pins.retain(|index, pin| wanted.contains(index) || pin.since.elapsed() < REQUEST_TIMEOUT);
     }
 
+    /// Serves a request on the leader, and returns the encoded result.
     pub(super) async fn run(&self, shard: &Replica, request: RemoteRequest) -> Bytes {
         fn encode_outcome(outcome: io::Result<impl Serialize>) -> Bytes {
             encode(&outcome.map_err(|error| error.to_string()))
         }
+
         match request {
             RemoteRequest::BeginSnapshot => encode_outcome(self.begin(shard).await),
             RemoteRequest::Pin => encode_outcome(self.pin(shard).await),
-            RemoteRequest::Read(index, offset) => {
-                let pinned =
-                    self.pins.borrow().get(&index).cloned().ok_or_else(|| io::Error::other(LEADER_CHANGED));
-                encode_outcome(async { pinned?.0.read(offset).await }.await)
-            }
+            RemoteRequest::Read(index, offset) => encode_outcome(self.read(index, offset).await),
             RemoteRequest::Log(index, term) => {
                 encode_outcome(shard.log_after(index, term).await.map(|entries| entries.map(Bytes::from)))
             }
@@ -71,8 +78,16 @@ impl RemoteRequests {
         }
     }
 
+    /// Reads the next bytes of a pinned snapshot. The pins of an earlier subscription are unknown here.
+    async fn read(&self, index: u64, offset: u64) -> io::Result<Bytes> {
+        let pinned = self.pins.borrow().get(&index).map(|pin| pin.snapshot.clone());
+        pinned.ok_or_else(|| io::Error::other(LEADER_CHANGED))?.read(offset).await
+    }
+
+    /// Requests a snapshot until one has started.
     async fn begin(&self, shard: &Replica) -> io::Result<()> {
-        let (before, end) = (shard.stats().snapshots, Instant::now() + REQUEST_TIMEOUT);
+        let before = shard.stats().snapshots;
+        let end = Instant::now() + REQUEST_TIMEOUT;
         while !shard.is_snapshotting() && shard.stats().snapshots == before {
             if !shard.snapshot() || Instant::now() > end {
                 return Err(io::Error::other(
@@ -81,16 +96,22 @@ impl RemoteRequests {
             }
             clock::sleep(POLL_INTERVAL).await;
         }
+
         self.before.set(Some(before));
         Ok(())
     }
 
-    async fn pin(&self, shard: &Replica) -> io::Result<Option<((u64, u64), u64)>> {
-        if shard.stats().snapshots == self.before.get().ok_or_else(|| io::Error::other(LEADER_CHANGED))? {
+    /// Pins the snapshot of [`Self::begin`]. Returns `None` while it is not written.
+    async fn pin(&self, shard: &Replica) -> io::Result<Option<PinResponse>> {
+        let before = self.before.get().ok_or_else(|| io::Error::other(LEADER_CHANGED))?;
+        if shard.stats().snapshots == before {
             return Ok(None);
         }
+
         let pinned = Rc::new(shard.backup().await?);
-        self.pins.borrow_mut().insert(pinned.index(), (pinned.clone(), Instant::now()));
+        self.pins
+            .borrow_mut()
+            .insert(pinned.index(), RemotePin { snapshot: pinned.clone(), since: Instant::now() });
         Ok(Some((pinned.last, pinned.bytes)))
     }
 }
@@ -101,10 +122,8 @@ impl Replica {
         request: RemoteRequest,
         limit: Duration,
     ) -> io::Result<T> {
-        match self
-            .request_from_leader::<Result<T, String>>(limit, |number| ToHost::RemoteRequest(number, request))
-            .await
-        {
+        let message = |number| ToHost::RemoteRequest(number, request);
+        match self.request_from_leader::<Result<T, String>>(limit, message).await {
             Ok(Some(outcome)) => outcome.map_err(io::Error::other),
             Ok(None) => Err(io::Error::other(LEADER_CHANGED)),
             Err(_) => Err(io::Error::other(format!(
@@ -121,22 +140,22 @@ impl Replica {
 
     /// On a non-hosting node: waits until the leader has written that snapshot, and pins it for a backup.
     pub async fn remote_backup(&self) -> io::Result<PinnedSnapshot> {
-        loop {
-            if let Some((last, bytes)) = self
-                .send_remote_request::<Option<((u64, u64), u64)>>(RemoteRequest::Pin, REQUEST_TIMEOUT)
-                .await?
-            {
-                let pin = Rc::new(last.0);
-                self.shared
-                    .inner
-                    .borrow_mut()
-                    .non_hosting
-                    .iter_mut()
-                    .for_each(|non_hosting| non_hosting.pins.push(Rc::downgrade(&pin)));
-                return Ok(PinnedSnapshot { last, bytes, source: Source::Remote(self.clone(), pin) });
+        let (last, bytes) = loop {
+            let pinned: Option<PinResponse> =
+                self.send_remote_request(RemoteRequest::Pin, REQUEST_TIMEOUT).await?;
+            if let Some(pinned) = pinned {
+                break pinned;
             }
             clock::sleep(POLL_INTERVAL).await;
+        };
+
+        // The keepalives name the snapshot, and so keep it pinned on the leader, as long as `pin` lives.
+        let (index, _term) = last;
+        let pin = Rc::new(index);
+        if let Some(non_hosting) = &mut self.shared.inner.borrow_mut().non_hosting {
+            non_hosting.pins.push(Rc::downgrade(&pin));
         }
+        Ok(PinnedSnapshot { last, bytes, source: Source::Remote(self.clone(), pin) })
     }
 
     pub(crate) async fn read_remote_snapshot(&self, index: u64, offset: u64) -> io::Result<Bytes> {
@@ -144,10 +163,9 @@ impl Replica {
     }
 
     pub(crate) async fn remote_log_after(&self, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
-        Ok(self
-            .send_remote_request::<Option<Bytes>>(RemoteRequest::Log(index, term), REQUEST_TIMEOUT)
-            .await?
-            .map(Vec::from))
+        let request = RemoteRequest::Log(index, term);
+        let entries: Option<Bytes> = self.send_remote_request(request, REQUEST_TIMEOUT).await?;
+        Ok(entries.map(Vec::from))
     }
 
     pub(crate) async fn remote_full_digest(&self) -> Option<FullDigest> {

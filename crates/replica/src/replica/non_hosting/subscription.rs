@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_env::{Instant, clock, timeout};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::batch::parse_header;
-use quorate_keyspace::{CommandError, GatewayCursor, Keyspace, KeyspaceEvent, Position};
+use quorate_keyspace::{BlockedId, CommandError, GatewayCursor, Keyspace, KeyspaceEvent, Position};
 use quorate_log::IndexTerm;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
@@ -20,19 +20,28 @@ use super::recorded_replies::Recording;
 use crate::codec::{decode, decode_first, encode};
 use crate::raft::consensus::RaftView;
 use crate::raft::history::seen_entry::SeenEntries;
-use crate::replica::event_loop::SWEEP_INTERVAL;
+use crate::replica::sweep::SWEEP_INTERVAL;
 use crate::replica::{Inner, Milestone, Replica, apply};
 use crate::transport::Pipe;
 use crate::types::NodeId;
-use crate::write::outbox::{Failure, Target};
+use crate::write::failure::Failure;
+use crate::write::outbox::Target;
 use crate::write::parked::{ParkedItem, ParkedPipeline};
 
 /// A leader that has been silent, or without a quorum, for this long may have been replaced.
 const LEADER_SUSPECT_AFTER: Duration = Duration::from_millis(250);
 /// If no other leader is found, the node reconnects after this long.
 const RECONNECT_AFTER: Duration = Duration::from_secs(3);
-/// The initial and the maximum retry delay.
-const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(8));
+/// The initial retry delay.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
+/// The maximum retry delay.
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(8);
+
+/// What the leader has reported about itself in a heartbeat.
+struct LeaderStatus {
+    target: Target,
+    has_quorum: bool,
+}
 
 impl Replica {
     /// Keeps a subscription open for as long as this node does not host the shard.
@@ -45,10 +54,12 @@ impl Replica {
         }
     }
 
+    /// The last entry that the leader has reported.
     fn last_seen(&self) -> IndexTerm {
         self.with_keyspace(|keyspace| (keyspace.index(), keyspace.term()))
     }
 
+    /// Subscribes to one leader after the other. Returns when this node hosts the shard.
     async fn subscribe_to_leaders(&self, seen: &SeenEntries) {
         let consensus = self.consensus();
         let mut checked = None;
@@ -63,20 +74,28 @@ impl Replica {
                 let heard = Cell::new(Instant::now());
                 tokio::select! {
                     biased;
-                    ended = self.receive_from_leader(leader, &heard, seen) => tracing::debug!(leader, ?ended, "the subscription to the leader ended"),
+                    ended = self.receive_from_leader(leader, &heard, seen) => {
+                        tracing::debug!(leader, ?ended, "the subscription to the leader ended");
+                    }
                     () = self.until_replaced(leader, &heard) => {}
                 }
+
                 let mut inner = self.shared.inner.borrow_mut();
                 let Some(non_hosting) = &mut inner.non_hosting else { return };
-                (non_hosting.sender, non_hosting.pending, non_hosting.tracks) = Default::default();
+                non_hosting.sender = None;
+                // That makes the callers repeat their requests.
+                non_hosting.pending.clear();
+                non_hosting.tracks = false;
                 consensus.host_state.set_leader_view(Some(RaftView { leader: None, ..consensus.view() }));
                 drop(inner);
                 self.set_target(Target::default());
             }
-            consensus.pause(RETRY_BACKOFF.1).await;
+            consensus.pause(RETRY_DELAY_MAX).await;
         }
     }
 
+    /// Returns when another node leads, or when `leader` has not confirmed a quorum for too long. `heard` is
+    /// the time of its last confirmation.
     async fn until_replaced(&self, leader: NodeId, heard: &Cell<Instant>) {
         let consensus = self.consensus();
         while heard.get().elapsed() < consensus.request_timeout(leader, RECONNECT_AFTER) {
@@ -86,10 +105,11 @@ impl Replica {
             {
                 return;
             }
-            consensus.pause(RETRY_BACKOFF.1).await;
+            consensus.pause(RETRY_DELAY_MAX).await;
         }
     }
 
+    /// Subscribes to `leader`, and processes its messages until the connection ends.
     async fn receive_from_leader(
         &self,
         leader: NodeId,
@@ -102,23 +122,19 @@ impl Replica {
             non_hosting.sender = Some(tx.clone());
         }
         self.shared.inner.borrow_mut().send_keepalive();
+
         while let Some(message) = rx.recv().await {
             // The local log always lags the leader's stream a little. Pause the stream so that the log can
             // catch up.
-            if self
-                .shared
-                .inner
-                .borrow_mut()
-                .non_hosting
-                .as_mut()
-                .is_some_and(|non_hosting| std::mem::take(&mut non_hosting.catch_up_target.1))
-            {
+            if self.take_catch_up_signal() {
                 clock::sleep(SWEEP_INTERVAL).await;
             }
-            let (this, line) = (self.clone(), tx.downgrade());
+
+            let this = self.clone();
+            let sender = tx.downgrade();
             // The subscription may end before the executor runs this.
             let hear = move || {
-                if line.strong_count() > 1 { this.handle_leader_message(&message) } else { Ok(false) }
+                if sender.strong_count() > 1 { this.handle_leader_message(&message) } else { Ok(false) }
             };
             if self.on_executor(hear).await? {
                 heard.set(Instant::now());
@@ -128,12 +144,22 @@ impl Replica {
         Ok(())
     }
 
+    /// Whether the local log has come close to the leader's stream since the last call.
+    fn take_catch_up_signal(&self) -> bool {
+        let mut inner = self.shared.inner.borrow_mut();
+        inner.non_hosting.as_mut().is_some_and(|state| std::mem::take(&mut state.catch_up.is_close))
+    }
+
     /// Processes a message from the leader. Returns whether it confirms that the leader has a quorum.
     fn handle_leader_message(&self, mut message: &[u8]) -> io::Result<bool> {
-        let (copies, mut authors, mut pulse) = (&self.consensus().host_state, Vec::new(), None);
+        let host_state = &self.consensus().host_state;
         let mut inner = self.shared.inner.borrow_mut();
         (inner.options.on_milestone)(Milestone::Begin(None));
         let before = inner.keyspace.index();
+
+        // The client ID of each command of the last entry, for the events that follow it.
+        let mut authors = Vec::new();
+        let mut status = None;
         while !message.is_empty()
             && let Some(non_hosting) = &mut inner.non_hosting
         {
@@ -141,9 +167,8 @@ impl Replica {
             (decoded, message) = decode_first(message)?;
             match decoded {
                 ToNonHost::Metadata(snapshot) => {
-                    inner.keyspace.exclusive().install_metadata(
-                        Keyspace::from_snapshot(&snapshot).map_err(io::Error::other)?.shard_metadata(),
-                    );
+                    let state = Keyspace::from_snapshot(&snapshot).map_err(io::Error::other)?;
+                    inner.keyspace.exclusive().install_metadata(state.shard_metadata());
                     inner.report_metadata_changes()?;
                 }
                 ToNonHost::Entry(at, recording) => authors = self.replay(&mut inner, at, &recording),
@@ -153,41 +178,35 @@ impl Replica {
                 }
                 ToNonHost::Displaced(waiter, payload) => inner.displace(waiter, payload.into()),
                 ToNonHost::Ready(waiter) => inner.blocked.mark_ready(waiter),
-                ToNonHost::CaughtUp(..) if is_injected(Bug::NonHostingMissesNothing) => {}
-                ToNonHost::CaughtUp(last, waiters) => inner.reconcile(last, &waiters),
+                ToNonHost::CaughtUp(last, waiters) => inner.on_caught_up(last, &waiters),
                 ToNonHost::ExpiringMembers(keys) => non_hosting.expiring_members = keys,
                 ToNonHost::Tracks => inner.dispatcher.invalidate_all(),
                 ToNonHost::Progress(at) => {
                     inner.keyspace.exclusive().set_position(at);
                     inner.applied_term = at.term;
                     inner.dispatcher.deliver(at.index);
-                    copies.set_commit_index(at.index);
+                    host_state.set_commit_index(at.index);
                 }
                 ToNonHost::Heartbeat { view, figures, has_leftovers } => {
                     non_hosting.figures = figures;
                     if has_leftovers {
                         inner.outbox.tick();
                     }
-                    let has_majority = view.voters.len() == 1
-                        || view.quorum_ms.is_some_and(|ms| {
-                            Duration::from_millis(ms)
-                                < view.leader.map_or(LEADER_SUSPECT_AFTER, |id| {
-                                    self.consensus().request_timeout(id, LEADER_SUSPECT_AFTER)
-                                })
-                        });
-                    pulse = Some((Target { term: view.term, leader: view.leader }, has_majority));
-                    copies.set_leader_view(Some(RaftView { is_leader: false, ..view }));
+                    let target = Target { term: view.term, leader: view.leader };
+                    status = Some(LeaderStatus { target, has_quorum: self.leader_has_quorum(&view) });
+                    host_state.set_leader_view(Some(RaftView { is_leader: false, ..view }));
                 }
                 ToNonHost::Response(number, answer) => {
-                    drop(non_hosting.pending.remove(&number).map(|asker| asker.send(answer)))
+                    if let Some(asker) = non_hosting.pending.remove(&number) {
+                        let _has_given_up = asker.send(answer);
+                    }
                 }
             }
         }
+
         // Client tracking was switched on or off, and the leader does not know yet.
-        if inner
-            .non_hosting
-            .as_ref()
-            .is_some_and(|non_hosting| non_hosting.tracks != inner.options.event_sink.interest.get().keys)
+        if let Some(non_hosting) = &inner.non_hosting
+            && non_hosting.tracks != inner.options.event_sink.interest.get().keys
         {
             inner.send_keepalive();
         }
@@ -196,27 +215,44 @@ impl Replica {
         }
         drop(inner);
         self.shared.wakeup.notify_one();
-        Ok(pulse
-            .inspect(|(target, _)| self.set_target(*target))
-            .is_some_and(|(_, has_majority)| has_majority))
+
+        let Some(LeaderStatus { target, has_quorum }) = status else { return Ok(false) };
+        self.set_target(target);
+        Ok(has_quorum)
+    }
+
+    /// Whether the leader whose view this is has heard from a majority recently.
+    fn leader_has_quorum(&self, view: &RaftView) -> bool {
+        if view.voters.len() == 1 {
+            return true;
+        }
+        let Some(silence_ms) = view.quorum_ms else { return false };
+
+        let limit = match view.leader {
+            Some(id) => self.consensus().request_timeout(id, LEADER_SUSPECT_AFTER),
+            None => LEADER_SUSPECT_AFTER,
+        };
+        Duration::from_millis(silence_ms) < limit
     }
 
     /// Replays an entry's replies to its clients. Returns the client ID of each command.
     fn replay(&self, inner: &mut Inner, at: Position, recording: &Recording) -> Vec<u64> {
         let header = parse_header(&recording.header).unwrap_or_default();
         inner.keyspace.exclusive().set_position(at);
+
         if recording.is_skipped() {
             inner.outbox.on_skipped(&header);
         } else {
+            // Apply executes batches in order, so the earlier ones were applied too. Their replies are lost.
             inner.fail_lost_replies(GatewayCursor {
                 start: header.gateway_start,
                 epoch: header.gateway_epoch,
                 seq: header.gateway_seq.saturating_sub(1),
             });
         }
+
         let batch = inner.outbox.to_be_applied(&header).and_then(|batch| batch.wire.clone());
-        let prepared =
-            inner.outbox.prepared.0.iter().map(|(tid, (commands, _))| (*tid, commands.clone())).collect();
+        let prepared = inner.outbox.prepared.commands();
         let mut host = apply::GatewayHost::new(
             &mut inner.outbox,
             &mut inner.blocked,
@@ -227,8 +263,10 @@ impl Replica {
         );
         host.names_authors = true;
         recording.replay(&mut host, batch.as_deref(), &prepared, &inner.keyspace);
-        host.count(&mut inner.stats, &mut inner.latencies.0);
+        host.count(&mut inner.stats, &mut inner.latencies.writes);
         let apply::GatewayHost { parked, authors, .. } = host;
+
+        // Tracking may have missed some keys that clients have read.
         if recording.is_abridged() {
             inner.dispatcher.invalidate_all();
         }
@@ -242,21 +280,24 @@ impl Replica {
         authors
     }
 
-    /// Parks commands that hit a lock, and resubmits them once it is released.
+    /// Parks commands that hit a lock, and resubmits them once it is released. This node has no locks in its
+    /// keyspace, so it polls the leader.
     async fn park_until_unlocked(self, run: ParkedPipeline) {
         let Some(ParkedItem::Write(payload, ..)) = run.items.first() else {
             unreachable!("a parked run starts with a write")
         };
-        let (payload, mut pause) = (Bytes::copy_from_slice(payload), RETRY_BACKOFF.0);
+
+        let payload = Bytes::copy_from_slice(payload);
+        let mut pause = RETRY_DELAY_MIN;
         let is_free = async {
             while self.would_stop(payload.clone()).await.unwrap_or(true) {
                 clock::sleep(pause).await;
-                pause = (pause * 2).min(RETRY_BACKOFF.1);
+                pause = (pause * 2).min(RETRY_DELAY_MAX);
             }
         };
-        match timeout(self.consensus().timing.write_timeout.saturating_sub(run.since.elapsed()), is_free)
-            .await
-        {
+
+        let time_left = self.consensus().timing.write_timeout.saturating_sub(run.since.elapsed());
+        match timeout(time_left, is_free).await {
             Ok(()) => self.resubmit(run),
             Err(_) => self.shared.inner.borrow_mut().fail_parked(run),
         }
@@ -271,23 +312,26 @@ impl Replica {
     ) -> Result<Option<T>, CommandError> {
         let send = || {
             let mut inner = self.shared.inner.borrow_mut();
-            let (non_hosting, (asker, answer)) = (inner.non_hosting.as_mut()?, oneshot::channel());
+            let non_hosting = inner.non_hosting.as_mut()?;
             non_hosting.last_request_id += 1;
-            if non_hosting
-                .sender
-                .as_ref()
-                .is_some_and(|line| line.try_send(encode(&message(non_hosting.last_request_id))).is_ok())
+            let id = non_hosting.last_request_id;
+
+            // If the request cannot be sent, `asker` is dropped, which fails the attempt at once.
+            let (asker, answer) = oneshot::channel();
+            if let Some(sender) = &non_hosting.sender
+                && sender.try_send(encode(&message(id))).is_ok()
             {
-                non_hosting.pending.insert(non_hosting.last_request_id, asker);
+                non_hosting.pending.insert(id, asker);
             }
             Some(answer)
         };
+
         let asking = async {
             loop {
                 if let Ok(Ok(answer)) = send()?.await.map(|bytes| decode(&bytes)) {
                     return Some(answer);
                 }
-                clock::sleep(RETRY_BACKOFF.1).await;
+                clock::sleep(RETRY_DELAY_MAX).await;
             }
         };
         timeout(limit, asking).await.map_err(|_| Failure::NoQuorum.error())
@@ -295,16 +339,24 @@ impl Replica {
 }
 
 impl Inner {
+    /// Handles the end of the recordings that the leader has retained. A batch up to `last` that is still in
+    /// flight was applied, and must not time out as not applied (R14).
+    fn on_caught_up(&mut self, last: Option<GatewayCursor>, waiters: &[BlockedId]) {
+        inject!(NonHostingMissesNothing => return);
+        self.reconcile(last, waiters);
+    }
+
     /// Sends the leader a keepalive with this node's tracking state and pinned snapshots.
     pub(in crate::replica) fn send_keepalive(&mut self) {
         let Some(non_hosting) = &mut self.non_hosting else { return };
-        non_hosting.catch_up_target.0 = self.keyspace.index();
+        non_hosting.catch_up.target = self.keyspace.index();
         non_hosting.tracks = self.options.event_sink.interest.get().keys;
+
         non_hosting.pins.retain(|pin| pin.strong_count() > 0);
         let pins = non_hosting.pins.iter().filter_map(|pin| pin.upgrade().as_deref().copied()).collect();
-        if let Some(line) = &non_hosting.sender {
+        if let Some(sender) = &non_hosting.sender {
             let _said_again_soon =
-                line.try_send(encode(&ToHost::Keepalive { tracks: non_hosting.tracks, pins }));
+                sender.try_send(encode(&ToHost::Keepalive { tracks: non_hosting.tracks, pins }));
         }
     }
 }
