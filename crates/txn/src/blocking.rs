@@ -29,8 +29,15 @@ type WaitKey = (usize, Vec<u8>, BlockedOn);
 /// a number that changes with the key.
 pub(crate) type ReadyMark = Option<u64>;
 
-/// The clients blocked on one key, in arrival order, each with the key's mark at its last unsuccessful try.
-type WaitQueue = BTreeMap<u64, (Rc<Wakeup>, ReadyMark)>;
+/// The clients blocked on one key, by their number, which is their arrival order. It is never empty.
+type WaitQueue = BTreeMap<u64, Waiter>;
+
+/// A client in the queue of one key.
+struct Waiter {
+    wakeup: Rc<Wakeup>,
+    /// The key's mark at the client's last unsuccessful try.
+    tried_at: ReadyMark,
+}
 
 /// All clients of this node that are blocked on keys of several shards.
 #[derive(Default)]
@@ -64,45 +71,54 @@ impl BlockedClients {
 }
 
 /// Whether a client blocked on this key pops an element. If so, only the head of the queue tries.
-fn consumes(wait_key: &WaitKey) -> bool {
-    matches!(wait_key.2, BlockedOn::List | BlockedOn::SortedSet)
+fn consumes((_, _, kind): &WaitKey) -> bool {
+    matches!(kind, BlockedOn::List | BlockedOn::SortedSet)
 }
 
+/// The current mark of a key, or the last polled one if this node does not host its shard.
 fn mark(node: &Gateway, wait_key @ (db, key, kind): &WaitKey) -> ReadyMark {
-    match node.shards.with_key(key) {
-        shard if shard.is_non_hosting() => {
-            *node.txn_state.blocked_clients.remote_marks.borrow().get(wait_key)?
-        }
-        shard => shard.with_keyspace(|k| k.may_serve(*db, key, *kind)),
+    let shard = node.shards.with_key(key);
+    if shard.is_non_hosting() {
+        return node.txn_state.blocked_clients.remote_marks.borrow().get(wait_key).copied().flatten();
     }
+    shard.with_keyspace(|k| k.may_serve(*db, key, *kind))
 }
 
 /// Polls the shards that this node does not host, each in its own task so that none delays another.
 fn poll_remote_shards(node: &Rc<Gateway>) {
-    let (blocked_clients, mut wait_keys) =
-        (&node.txn_state.blocked_clients, BTreeMap::<usize, Vec<WaitKey>>::new());
+    let blocked_clients = &node.txn_state.blocked_clients;
     let queues = blocked_clients.queues.borrow();
     blocked_clients.remote_marks.borrow_mut().retain(|wait_key, _| queues.contains_key(wait_key));
-    for wait_key in queues.keys().filter(|(_, key, _)| node.shards.with_key(key).is_non_hosting()) {
-        wait_keys.entry(node.shards.of(&wait_key.1)).or_default().push(wait_key.clone());
+
+    let mut by_shard = BTreeMap::<usize, Vec<WaitKey>>::new();
+    for wait_key @ (_, key, _) in queues.keys() {
+        if node.shards.with_key(key).is_non_hosting() {
+            by_shard.entry(node.shards.of(key)).or_default().push(wait_key.clone());
+        }
     }
-    for (shard, wait_keys) in
-        wait_keys.into_iter().filter(|(shard, _)| blocked_clients.polling.borrow_mut().insert(*shard))
-    {
-        let node = node.clone();
-        spawn_local(async move {
-            let blocked_clients = &node.txn_state.blocked_clients;
-            let replica = &node.shards.opened()[shard];
-            let index = replica.with_keyspace(|k| k.index());
-            let marks = replica.may_serve(wait_keys.clone()).await.unwrap_or_default();
-            blocked_clients.remote_marks.borrow_mut().extend(wait_keys.into_iter().zip(marks));
-            blocked_clients.polling.borrow_mut().remove(&shard);
-            if index != replica.with_keyspace(|k| k.index()) {
-                blocked_clients.schedule_scan();
-            }
-            blocked_clients.changed.notify_one();
-        });
+
+    for (shard, wait_keys) in by_shard {
+        let is_idle = blocked_clients.polling.borrow_mut().insert(shard);
+        if is_idle {
+            spawn_local(poll_shard(node.clone(), shard, wait_keys));
+        }
     }
+}
+
+/// Fetches the marks of some keys from the leader of their shard.
+async fn poll_shard(node: Rc<Gateway>, shard: usize, wait_keys: Vec<WaitKey>) {
+    let blocked_clients = &node.txn_state.blocked_clients;
+    let replica = &node.shards.opened()[shard];
+    let index_before = replica.with_keyspace(|k| k.index());
+    let marks = replica.may_serve(wait_keys.clone()).await.unwrap_or_default();
+    blocked_clients.remote_marks.borrow_mut().extend(wait_keys.into_iter().zip(marks));
+    blocked_clients.polling.borrow_mut().remove(&shard);
+
+    // A change during the poll has started no other poll, and the marks may not include it.
+    if index_before != replica.with_keyspace(|k| k.index()) {
+        blocked_clients.schedule_scan();
+    }
+    blocked_clients.changed.notify_one();
 }
 
 /// Background task: wakes the clients whose keys are worth a try.
@@ -113,18 +129,32 @@ pub(crate) async fn wake_blocked_clients(node: Rc<Gateway>) {
         if !blocked_clients.is_polled.replace(true) {
             poll_remote_shards(&node);
         }
+
         let mut scanned = 0;
-        for (wait_key, line) in &*blocked_clients.queues.borrow() {
-            let (now, consumes) = (mark(&node, wait_key), consumes(wait_key));
-            for (wakeup, before) in line.values().take(if consumes { 1 } else { usize::MAX }) {
-                scanned += 1;
-                if now.is_some() && (consumes || now != *before) && !wakeup.is_awake.replace(true) {
-                    wakeup.notify.notify_one();
-                }
-            }
+        for (wait_key, queue) in &*blocked_clients.queues.borrow() {
+            scanned += wake_queue(queue, mark(&node, wait_key), consumes(wait_key));
         }
         clock::sleep(PAUSE_PER_KEY * scanned).await;
     }
+}
+
+/// Wakes the clients of one key, whose mark is `current`. Returns the number of clients that it has checked.
+fn wake_queue(queue: &WaitQueue, current: ReadyMark, consumes: bool) -> u32 {
+    debug_assert!(!queue.is_empty(), "the last client of a queue removes it");
+    let candidates = if consumes { 1 } else { usize::MAX };
+    let mut checked = 0;
+    for waiter in queue.values().take(candidates) {
+        checked += 1;
+        // A client that consumes nothing would find what it found before, unless the key has changed.
+        let is_worth_a_try = current.is_some() && (consumes || current != waiter.tried_at);
+        if is_worth_a_try {
+            let was_awake = waiter.wakeup.is_awake.replace(true);
+            if !was_awake {
+                waiter.wakeup.notify.notify_one();
+            }
+        }
+    }
+    checked
 }
 
 /// One blocked command. It keeps its position in the wait queues until it is dropped.
@@ -143,17 +173,16 @@ impl BlockedClient {
     pub(crate) fn new(node: Rc<Gateway>, client: Rc<dyn Client>, db: usize, waits: &BlockedCommand) -> Self {
         let next = &node.txn_state.blocked_clients.next;
         let claims = waits.line.iter().any(|word| word.eq_ignore_ascii_case(b"claim"));
+        let waits_for_time =
+            matches!(waits.kind, BlockedOn::Lock | BlockedOn::Fill | BlockedOn::Job | BlockedOn::Outcome);
+
         client.set_blocked_across_shards(true);
         Self {
             number: next.replace(next.get() + 1),
             wakeup: Rc::default(),
             wait_keys: waits.keys.iter().map(|key| (db, key.clone(), waits.kind)).collect(),
             until: client.deadline(waits.timeout_ms),
-            needs_polling: claims
-                || matches!(
-                    waits.kind,
-                    BlockedOn::Lock | BlockedOn::Fill | BlockedOn::Job | BlockedOn::Outcome
-                ),
+            needs_polling: claims || waits_for_time,
             node,
             client,
         }
@@ -172,23 +201,22 @@ impl BlockedClient {
     /// before it.
     pub(crate) fn enqueue(&self, marks_before: Option<&[ReadyMark]>) {
         let blocked_clients = &self.node.txn_state.blocked_clients;
-        for (at, wait_key) in self.wait_keys.iter().enumerate() {
+        for (at, wait_key @ (_, key, _)) in self.wait_keys.iter().enumerate() {
+            // The try has found nothing, so an older mark would only wake the client again.
             if consumes(wait_key) {
                 blocked_clients.remote_marks.borrow_mut().remove(wait_key);
             }
-            let seen = match marks_before.filter(|_| self.node.shards.with_key(&wait_key.1).is_non_hosting())
-            {
-                Some(marks) => marks.get(at).copied().flatten(),
-                None => mark(&self.node, wait_key),
+            let is_remote = self.node.shards.with_key(key).is_non_hosting();
+            let tried_at = match marks_before {
+                Some(marks) if is_remote => marks.get(at).copied().flatten(),
+                _ => mark(&self.node, wait_key),
             };
-            let entry = (self.wakeup.clone(), seen);
-            blocked_clients
-                .queues
-                .borrow_mut()
-                .entry(wait_key.clone())
-                .or_default()
-                .insert(self.number, entry);
+
+            let waiter = Waiter { wakeup: self.wakeup.clone(), tried_at };
+            let mut queues = blocked_clients.queues.borrow_mut();
+            queues.entry(wait_key.clone()).or_default().insert(self.number, waiter);
         }
+
         self.wakeup.is_awake.set(false);
         blocked_clients.schedule_scan();
     }
@@ -225,16 +253,18 @@ impl BlockedClient {
 impl Drop for BlockedClient {
     fn drop(&mut self) {
         self.client.set_blocked_across_shards(false);
+
         let blocked_clients = &self.node.txn_state.blocked_clients;
         for wait_key in &self.wait_keys {
             let mut queues = blocked_clients.queues.borrow_mut();
-            if queues
-                .get_mut(wait_key)
-                .is_some_and(|line| line.remove(&self.number).is_some() && line.is_empty())
-            {
+            let Some(queue) = queues.get_mut(wait_key) else { continue };
+            let was_queued = queue.remove(&self.number).is_some();
+            if was_queued && queue.is_empty() {
                 queues.remove(wait_key);
             }
         }
+
+        // The next client in a queue may be servable without a further write.
         blocked_clients.schedule_scan();
     }
 }

@@ -26,20 +26,28 @@ pub async fn with_consistent_cut<T>(
     mut look: impl FnMut() -> T,
 ) -> Result<T, CommandError> {
     read_barrier(node, [0]).await?;
+
+    // With one shard, the state between two entries is a consistent cut.
     let lock = node.shards.all()[0].lock_keyspace().await;
     if !node.shards.is_multi_shard() {
         return Ok(look());
     }
     drop(lock);
+
     with_all_locked(node, async |txn| has_locked_all(node, txn.tid).then(&mut look).ok_or(CONFLICT)).await
 }
 
-/// Like [`with_consistent_cut`] for several shards, but calls `look` on the executor.
+/// Locks all shards, and calls `look` on the executor while every local replica shows the lock. The future
+/// must not be cancelled, because that would leave the shards locked.
 pub async fn with_locked_cut(node: &Rc<Gateway>, look: Rc<dyn Fn()>) -> Result<(), CommandError> {
     with_all_locked(node, async |txn| {
         txn.confirm_locks().await?;
-        let (at, tid, look) = (node.clone(), txn.tid, look.clone());
-        node.replica.on_executor(move || has_locked_all(&at, tid).then(&*look).ok_or(CONFLICT)).await
+
+        // The locks may be resolved while the call waits for the executor, so they are checked there.
+        let gateway = node.clone();
+        let tid = txn.tid;
+        let look = look.clone();
+        node.replica.on_executor(move || has_locked_all(&gateway, tid).then(&*look).ok_or(CONFLICT)).await
     })
     .await
 }
@@ -54,13 +62,15 @@ async fn with_all_locked<T>(
     node: &Rc<Gateway>,
     mut look: impl AsyncFnMut(&Attempt) -> Result<T, TxnError>,
 ) -> Result<T, CommandError> {
-    let (began, age_ms) = (Instant::now(), node.now_ms());
+    let began = Instant::now();
+    let age_ms = node.now_ms();
     loop {
         if node.shards.all().iter().any(|shard| shard.is_non_hosting()) {
             return Err(LACKS_SHARDS);
         }
-        let (mut txn, count) = (Attempt::new(node, age_ms), node.shards.all().len());
-        let wanted = (0..count)
+
+        let mut txn = Attempt::new(node, age_ms);
+        let wanted = (0..node.shards.all().len())
             .map(|shard| (shard, LockRequest { whole_shard: true, ..LockRequest::default() }))
             .collect();
         let outcome = match txn.prepare(&wanted).await {
@@ -68,6 +78,7 @@ async fn with_all_locked<T>(
             Err(error) => Err(error),
         };
         txn.release(&outcome);
+
         match outcome {
             Ok(seen) => return Ok(seen),
             Err(TxnError::Failed(error)) => return Err(error),

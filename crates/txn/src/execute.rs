@@ -6,14 +6,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::{Bug, inject, is_injected};
 use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{
-    AllKeys, BlockedCommand, Element, RunResult, ShardSet, UnblockReason, WRITES_TOO_LARGE,
+    AllKeys, BlockedCommand, CommandError, Element, RunResult, ShardSet, UnblockReason, WRITES_TOO_LARGE,
 };
 use quorate_replica::Failure;
 
 use crate::blocking::BlockedClient;
+use crate::gateway::Gateway;
 use crate::read::{self, ReadResult};
 use crate::remote_read::{RemoteReads, TOO_LARGE};
 use crate::request::{Keys, Replies, Request, RunInput};
@@ -23,46 +24,50 @@ use crate::two_phase_commit::{Attempt, CONFLICT, LockRequest, TxnError};
 const ROUNDS_MAX: usize = 8;
 /// A transaction with more keys than this locks all shards.
 const KEYS_MAX: usize = 1000;
-/// Approximate initial and maximum backoff after a lock conflict, in microseconds.
-const BACKOFF_US: (u64, u64) = (200, 5_000);
+/// The approximate backoff after the first lock conflict, in microseconds.
+const BACKOFF_US_MIN: u64 = 200;
+/// The backoff doubles with each conflict, up to about this many microseconds.
+const BACKOFF_US_MAX: u64 = 5_000;
 
-/// Executes a request and replies to its client.
+/// Executes a request and replies to its client. A command that blocks is executed again whenever its keys
+/// may serve it.
 pub(crate) async fn run(mut request: Rc<Request>) {
-    let mut blocked_client = None;
+    let mut blocked_client: Option<BlockedClient> = None;
     loop {
-        let mut marks_before = blocked_client.as_ref().map(BlockedClient::remote_marks).or(Some(Vec::new()));
-        let waits = match if read::is_blocking_read(&request) {
-            read::run(&request).await
-        } else {
-            ReadResult::NeedsLocks
-        } {
-            ReadResult::Replied => None,
-            ReadResult::Blocks(waits) => Some(waits),
-            ReadResult::NeedsLocks => {
-                marks_before = None;
-                run_with_retries(&request, blocked_client.as_ref()).await
-            }
+        // Taken before the try, so that a write during a try without locks wakes the client (R38).
+        let remote_marks = blocked_client.as_ref().map(BlockedClient::remote_marks).unwrap_or_default();
+
+        let without_locks =
+            if read::is_blocking_read(&request) { read::run(&request).await } else { ReadResult::NeedsLocks };
+        let (waits, marks_before) = match without_locks {
+            ReadResult::Replied => return,
+            ReadResult::Blocks(waits) => (waits, Some(&remote_marks[..])),
+            ReadResult::NeedsLocks => match run_with_retries(&request, blocked_client.as_ref()).await {
+                Some(waits) => (waits, None),
+                None => return,
+            },
         };
-        let Some(waits) = waits else { return };
-        let db;
-        (db, request) = request.blocked_request(&waits.line);
+
+        // The command blocks. Nothing is awaited until it is in the wait queues, or a write could be missed.
+        let (db, retry) = request.blocked_request(&waits.line);
+        request = retry;
         let blocked_client = blocked_client.get_or_insert_with(|| {
             BlockedClient::new(request.node.clone(), request.client.clone(), db, &waits)
         });
-        if is_injected(Bug::WakeUpLost) {
-            clock::sleep(Duration::from_millis(20)).await;
-        }
-        blocked_client.enqueue(marks_before.as_deref());
+        inject!(WakeUpLost => clock::sleep(Duration::from_millis(20)).await);
+        blocked_client.enqueue(marks_before);
         request.client.postpone();
-        if let Some(release) = blocked_client.wait().await {
-            return end_wait(&request, release);
+
+        if let Some(reason) = blocked_client.wait().await {
+            return end_wait(&request, reason);
         }
         request.start_timeout_at(Instant::now());
     }
 }
 
-fn end_wait(request: &Request, release: UnblockReason) {
-    request.reply(&mut |reply| match release.error() {
+/// Replies to a blocked command that ends without being served.
+fn end_wait(request: &Request, reason: UnblockReason) {
+    request.reply(&mut |reply| match reason.error() {
         Some(error) => reply.error(&error),
         None => reply.null_array(),
     });
@@ -73,28 +78,29 @@ async fn run_with_retries(
     request: &Rc<Request>,
     blocked_client: Option<&BlockedClient>,
 ) -> Option<BlockedCommand> {
-    let (node, mut keys, mut has_backed_off) = (&request.node, request.keys(), false);
-    let captures: Vec<_> = node
-        .replica
-        .with_keyspace(|k| keys.iter().flat_map(|key| k.capture_targets(key)).map(Rc::from).collect());
-    keys.extend(captures);
-    let ticket = node.txn_state.lock_queue.wait_for_keys(&keys, request.time_left() * 4 / 5).await;
-    let (age_ms, mut backoff_us) = (node.now_ms(), BACKOFF_US.0);
-    let mut needs = LockSet {
-        all: changes_shared_state(request).then_some(AllKeys::Locked),
-        keys,
-        shards: BTreeSet::new(),
-    };
+    let node = &request.node;
+    let keys = keys_to_lock(request);
+    // The rest of the timeout is left for the attempts.
+    let queue_time_max = request.time_left() * 4 / 5;
+    let ticket = node.txn_state.lock_queue.wait_for_keys(&keys, queue_time_max).await;
+
+    // All attempts have the same age, so that the transaction gains priority over newer ones (R33).
+    let age_ms = node.now_ms();
+    let all = changes_shared_state(request).then_some(AllKeys::Locked);
+    let mut needs = LockSet { keys, all, shards: BTreeSet::new() };
+    let mut backoff_us = BACKOFF_US_MIN;
+    let mut has_backed_off = false;
     loop {
         let mut txn = Attempt::new(node, age_ms);
         let outcome = attempt(request, &mut txn, &mut needs).await;
+        // Before any wait, so that there are no deadlocks (R32).
         txn.release(&outcome);
+
         match outcome {
             Ok(waits) => return waits,
             Err(TxnError::WatchBroken) => request.reply(&mut |reply| reply.null_array()),
-            Err(TxnError::Failed(error))
-                if [TOO_LARGE, WRITES_TOO_LARGE].contains(&error) && request.elements().count() > 1 =>
-            {
+            Err(TxnError::Failed(error)) if is_too_large(&error) && request.elements().count() > 1 => {
+                // A rerouted command would queue behind this ticket.
                 drop(ticket);
                 request.execute_individually().await;
             }
@@ -112,17 +118,17 @@ async fn run_with_retries(
                     request.fail(&failure.error());
                     return None;
                 };
-                let Some(release) = blocked_client.back_off().await else {
+                let Some(reason) = blocked_client.back_off().await else {
                     request.start_timeout_at(Instant::now());
                     has_backed_off = true;
                     continue;
                 };
-                end_wait(request, release);
+                end_wait(request, reason);
             }
             Err(TxnError::Retry(_)) => {
                 // Without jitter, two conflicting transactions would conflict again.
                 clock::sleep(Duration::from_micros(backoff_us / 2 + node.random() % backoff_us)).await;
-                backoff_us = (backoff_us * 2).min(BACKOFF_US.1);
+                backoff_us = (backoff_us * 2).min(BACKOFF_US_MAX);
                 continue;
             }
         }
@@ -130,11 +136,26 @@ async fn run_with_retries(
     }
 }
 
+/// The keys that a request names or watches, and those to which their changes are captured.
+fn keys_to_lock(request: &Request) -> Keys {
+    let mut keys = request.keys();
+    let capture_targets: Vec<_> = request
+        .node
+        .replica
+        .with_keyspace(|k| keys.iter().flat_map(|key| k.capture_targets(key)).map(Rc::from).collect());
+    keys.extend(capture_targets);
+    keys
+}
+
+/// Whether an error is about a size limit, which the commands of a pipeline may meet one by one.
+fn is_too_large(error: &CommandError) -> bool {
+    [TOO_LARGE, WRITES_TOO_LARGE].contains(error)
+}
+
 /// Whether the request is known to change state that all shards share. SCRIPT is excluded: SCRIPT LOAD
 /// usually loads a known script.
 fn changes_shared_state(request: &Request) -> bool {
-    let mut elements = request.elements();
-    let (Some(element), None) = (elements.next(), elements.next()) else { return false };
+    let Some(element) = request.only_element() else { return false };
     element.keys().next().is_none()
         && element.shard_set(&request.node.shards.slot_map()) == ShardSet::Several
         && !element.lines().any(|args| has_props(args[0], Props::SCRIPT_CACHE))
@@ -143,55 +164,45 @@ fn changes_shared_state(request: &Request) -> bool {
 /// The locks that a transaction is known to need. The next attempt requests all of them at once.
 struct LockSet {
     keys: Keys,
+    /// Set if all shards are locked as a whole, instead of `keys`.
     all: Option<AllKeys>,
     /// The participants, with or without keys.
     shards: BTreeSet<usize>,
 }
 
+impl LockSet {
+    /// Changes to locks on all shards, or to loading all keys, if that is cheaper than further rounds.
+    fn escalate(&mut self, node: &Gateway, round: usize, remote_reads: &RemoteReads) {
+        if round >= ROUNDS_MAX || self.keys.len() > KEYS_MAX {
+            self.all = self.all.max(Some(AllKeys::Locked));
+        }
+        if self.all.is_some() && remote_reads.are_all_keys_worth_fetching(node) {
+            self.all = Some(AllKeys::Loaded);
+        }
+    }
+}
+
+/// A run in the workspace for which the transaction had all its locks.
+struct Execution {
+    replies: Replies,
+    ran: RunResult,
+    /// The time of the transaction, in all its participants (R30).
+    time_ms: u64,
+}
+
+/// One attempt: locks, executes, commits and replies. Returns the command if it must block instead. The
+/// caller releases the locks that remain.
 async fn attempt(
     request: &Rc<Request>,
     txn: &mut Attempt,
     needs: &mut LockSet,
 ) -> Result<Option<BlockedCommand>, TxnError> {
-    let node = &request.node;
-    let (mut new, mut round) = (Vec::from_iter(needs.keys.iter().cloned()), 0);
-    let (mut remote_reads, seed) = (RemoteReads::default(), node.random());
-    let (replies, ran, time_ms) = loop {
-        if round >= ROUNDS_MAX || needs.keys.len() > KEYS_MAX {
-            needs.all = needs.all.max(Some(AllKeys::Locked));
-        }
-        if needs.all.is_some() && remote_reads.are_all_keys_worth_fetching(node) {
-            needs.all = Some(AllKeys::Loaded);
-        }
-        // Pushes that were held back behind a discarded reply must precede the next reply (R42).
-        request.client.postpone();
-        request
-            .with_timeout(acquire_locks(request, txn, needs, &new, round == 0))
-            .await
-            .map_err(TxnError::Failed)??;
-        (round, new) = (round + 1, Vec::new());
-        let (base, time_ms) =
-            (*txn.shards.first().expect("the transaction has locked a shard"), txn.time_ms());
-        let lacks = |element| node.shards.opened()[base].with_keyspace(|k| k.lacks_scripts(&element));
-        if base != 0 && request.elements().any(lacks) {
-            needs.shards.insert(0);
-            continue;
-        }
-        remote_reads.fetch(request, &txn.shards, (&needs.keys, needs.all), time_ms).await?;
-        let input = RunInput { keys: needs.keys.clone(), all: needs.all, base, time_ms, seed, remote_reads };
-        let (replies, ran, input) = request.run_to_end(input, txn.shards.clone(), run_in_workspace).await?;
-        (needs.keys, remote_reads) = (input.keys, input.remote_reads);
-        if ran.is_too_large {
-            return Err(TxnError::Failed(WRITES_TOO_LARGE));
-        }
-        needs.all = input.all.max(ran.needs_all);
-        if ran.is_complete() && ran.steps.keys().all(|shard| txn.shards.contains(shard)) {
-            break (replies, ran, time_ms);
-        }
-        needs.shards.extend(ran.steps.keys());
-        new.extend(ran.missing.into_iter().map(Rc::from));
-        needs.keys.extend(new.iter().cloned());
-    };
+    let Execution { replies, ran, time_ms } = lock_and_execute(request, txn, needs).await?;
+    debug_assert!(
+        ran.steps.keys().all(|shard| txn.shards.contains(shard)),
+        "a transaction writes only to shards in which it has locks"
+    );
+
     if ran.steps.is_empty() || ran.blocked.is_some() {
         // Nothing to commit. The transaction takes effect at an instant when it held all its locks.
         request.with_timeout(txn.confirm_locks()).await.map_err(TxnError::Failed)??;
@@ -199,56 +210,125 @@ async fn attempt(
         // The commit has its own timeout. Cutting it short would report UNKNOWN for an outcome that is about
         // to be known.
         let commits = txn.commit(time_ms, ran.steps).await?;
+        debug_assert!(txn.shards.is_empty(), "only its commit releases a lock of a committed transaction");
+
         if needs.all.is_some() || request.has_messages() {
             // Wait for the participants: commands that a node answers locally, such as INFO, AUTH and
             // PUBLISH, do not check for locks.
             let _late = request.with_timeout(commits).await;
         }
     }
+
     if ran.blocked.is_none() {
         request.deliver_any_size(replies).await;
     }
     Ok(ran.blocked)
 }
 
-/// Acquires the locks in `needs`. Of the keys, only those in `new` are requested.
+/// Locks and executes in rounds, until a run needs no further key or shard. A script, for example, reveals
+/// its keys only as it runs. What a round discovers stays in `needs` for later attempts.
+async fn lock_and_execute(
+    request: &Rc<Request>,
+    txn: &mut Attempt,
+    needs: &mut LockSet,
+) -> Result<Execution, TxnError> {
+    let node = &request.node;
+    let seed = node.random();
+    let mut unlocked_keys = Vec::from_iter(needs.keys.iter().cloned());
+    let mut remote_reads = RemoteReads::default();
+    let mut round = 0;
+    loop {
+        needs.escalate(node, round, &remote_reads);
+        // Pushes that were held back behind a discarded reply must precede the next reply (R42).
+        request.client.postpone();
+        let locking = acquire_locks(request, txn, needs, &unlocked_keys, round);
+        request.with_timeout(locking).await.map_err(TxnError::Failed)??;
+        debug_assert!(needs.shards.is_subset(&txn.shards), "every known participant is locked");
+        unlocked_keys = Vec::new();
+        round += 1;
+
+        // Only shard 0 has all scripts. Once it is locked, it is the base.
+        let base = *txn.shards.first().expect("the transaction has locked a shard");
+        let time_ms = txn.time_ms();
+        let lacks_scripts = |element| node.shards.opened()[base].with_keyspace(|k| k.lacks_scripts(&element));
+        if base != 0 && request.elements().any(lacks_scripts) {
+            needs.shards.insert(0);
+            continue;
+        }
+
+        remote_reads.fetch(request, &txn.shards, &needs.keys, needs.all, time_ms).await?;
+        let input = RunInput { keys: needs.keys.clone(), all: needs.all, base, time_ms, seed, remote_reads };
+        let (replies, ran, input) = request.run_to_end(input, txn.shards.clone(), run_in_workspace).await?;
+        needs.keys = input.keys;
+        remote_reads = input.remote_reads;
+        if ran.is_too_large {
+            return Err(TxnError::Failed(WRITES_TOO_LARGE));
+        }
+        needs.all = input.all.max(ran.needs_all);
+
+        let has_locked_participants = ran.steps.keys().all(|shard| txn.shards.contains(shard));
+        if ran.is_complete() && has_locked_participants {
+            return Ok(Execution { replies, ran, time_ms });
+        }
+
+        // The run is discarded, and the next round locks what it has lacked.
+        needs.shards.extend(ran.steps.keys());
+        unlocked_keys.extend(ran.missing.into_iter().map(Rc::from));
+        needs.keys.extend(unlocked_keys.iter().cloned());
+    }
+}
+
+/// Acquires the locks in `needs`. Of the keys, only `unlocked_keys` are requested. Round 0 also validates and
+/// locks the watched keys (R31).
 async fn acquire_locks(
     request: &Request,
     txn: &mut Attempt,
     needs: &LockSet,
-    new: &[Rc<[u8]>],
-    is_first: bool,
+    unlocked_keys: &[Rc<[u8]>],
+    round: usize,
 ) -> Result<(), TxnError> {
-    let (slot_map, element) = (request.node.shards.slot_map(), request.elements().next());
+    let slot_map = request.node.shards.slot_map();
+    let element = request.elements().next();
     let mut wanted: BTreeMap<usize, LockRequest<'_>> = BTreeMap::new();
-    if let Some(Element::Transaction { watches, .. }) = element.as_ref().filter(|_| is_first) {
-        watches
-            .iter()
-            .for_each(|watch| wanted.entry(slot_map.shard_of(watch.key)).or_default().watches.push(watch));
-    }
-    match needs.all {
-        Some(_) => {
-            (0..slot_map.count()).for_each(|shard| wanted.entry(shard).or_default().whole_shard = true)
+
+    if round == 0
+        && let Some(Element::Transaction { watches, .. }) = &element
+    {
+        for watch in watches {
+            wanted.entry(slot_map.shard_of(watch.key)).or_default().watches.push(watch);
         }
-        None => new.iter().for_each(|key| wanted.entry(slot_map.shard_of(key)).or_default().keys.push(key)),
     }
-    needs.shards.difference(&txn.shards).for_each(|shard| _ = wanted.entry(*shard).or_default());
-    if wanted.is_empty() && is_first {
+    if needs.all.is_some() {
+        for shard in 0..slot_map.count() {
+            wanted.entry(shard).or_default().whole_shard = true;
+        }
+    } else {
+        for key in unlocked_keys {
+            wanted.entry(slot_map.shard_of(key)).or_default().keys.push(key);
+        }
+    }
+    for shard in needs.shards.difference(&txn.shards) {
+        wanted.entry(*shard).or_default();
+    }
+    // A request without keys needs a coordinator shard too.
+    if round == 0 && wanted.is_empty() {
         wanted.insert(0, LockRequest::default());
     }
-    while is_injected(Bug::WaitsWhileHolding) && matches!(txn.prepare(&wanted).await, Err(TxnError::Retry(_)))
-    {
+
+    if is_injected(Bug::WaitsWhileHolding) {
+        while matches!(txn.prepare(&wanted).await, Err(TxnError::Retry(_))) {}
     }
     txn.prepare(&wanted).await?;
+
     // The shard count is reliable only while shard 0 is locked (R24).
-    if needs.all.is_some() && !request.node.shards.is_newest(&slot_map) { Err(CONFLICT) } else { Ok(()) }
+    let may_lack_shards = needs.all.is_some() && !request.node.shards.is_newest(&slot_map);
+    if may_lack_shards { Err(CONFLICT) } else { Ok(()) }
 }
 
 /// Executes the request in the workspace. If all shards are locked, it reruns until no key is missing.
 fn run_in_workspace(request: &Request, input: &mut RunInput) -> (Replies, RunResult) {
-    // A script that follows a chain of keys reruns once per key. At some point it is cheaper to load all
-    // keys.
-    let mut room = None;
+    let count_all_keys = || request.node.shards.sum(|shard| shard.with_keyspace(|k| k.keys() as u64));
+    let mut loads_left = None;
     loop {
         let (replies, ran) = request.run(input);
         let needs_messages = ran.needs_remote || !input.remote_reads.is_empty();
@@ -256,9 +336,14 @@ fn run_in_workspace(request: &Request, input: &mut RunInput) -> (Replies, RunRes
             return (replies, ran);
         }
         input.keys.extend(ran.missing.into_iter().map(Rc::from));
-        let room = room
-            .get_or_insert_with(|| request.node.shards.sum(|shard| shard.with_keyspace(|k| k.keys() as u64)));
-        *room = room.saturating_sub(input.keys.len() as u64);
-        input.all = input.all.max(ran.needs_all).max((*room == 0).then_some(AllKeys::Loaded));
+        input.all = input.all.max(ran.needs_all);
+
+        // A script that follows a chain of keys reruns once per key. When the reruns have loaded as many keys
+        // as there are, it is cheaper to load them all.
+        let loads_left = loads_left.get_or_insert_with(count_all_keys);
+        *loads_left = loads_left.saturating_sub(input.keys.len() as u64);
+        if *loads_left == 0 {
+            input.all = input.all.max(Some(AllKeys::Loaded));
+        }
     }
 }

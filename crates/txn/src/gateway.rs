@@ -83,7 +83,7 @@ impl Gateway {
         self.replica.seed()
     }
 
-    /// `None` while the node shuts down.
+    /// The layer that serves connections, or `None` while the node shuts down.
     pub(crate) fn host(&self) -> Option<Rc<dyn Host>> {
         self.host.upgrade()
     }
@@ -94,6 +94,7 @@ impl Gateway {
         }
     }
 
+    /// An ID that no earlier attempt has, in this start of the node or in another. Numbers start at 1.
     pub(crate) fn new_transaction(&self) -> TxnId {
         let n = self.next_transaction.get() + 1;
         self.next_transaction.set(n);

@@ -28,7 +28,7 @@
 //! | `lock_queue` | queues the transactions of one node that contend for the same keys |
 //! | `resolve_locks` | resolves the locks of failed gateway nodes; runs the cross-shard commands of jobs |
 //! | [`read`] | optimistic reads that take no locks, WATCH, and the read barrier |
-//! | `spread_read` | the same reads of shards that this node does not host |
+//! | `spread_read` | optimistic reads of shards that this node does not host |
 //! | [`remote_read`] | fetches small values from such shards, and has their leaders execute the commands on large ones |
 //! | `blocking` | blocking commands on keys of several shards |
 //! | `load_keys` | stores the keys of a restore in a running cluster |
@@ -86,17 +86,19 @@ pub async fn try_reads(node: Rc<Gateway>, client: Rc<dyn Client>, commands: Batc
     matches!(read::run_up_to(&request, 1).await, read::ReadResult::Replied)
 }
 
+/// Executes a request and replies. One that only reads first tries without locks.
 async fn run(request: Rc<Request>, only_reads: bool) {
-    if !only_reads || !matches!(read::run(&request).await, read::ReadResult::Replied) {
-        execute::run(request).await;
+    if only_reads && matches!(read::run(&request).await, read::ReadResult::Replied) {
+        return;
     }
+    execute::run(request).await;
 }
 
 /// Executes a command that `shard` has rerouted, in the right shard or across shards. Then resumes the
 /// commands pipelined behind it.
 pub async fn execute_rerouted(node: Rc<Gateway>, shard: usize, rerouted: Rerouted) {
-    let spread = only_element(&rerouted.payload).shard_set(&node.shards.slot_map());
-    match spread {
+    let needed_shards = only_element(&rerouted.payload).shard_set(&node.shards.slot_map());
+    match needed_shards {
         ShardSet::One(other) if other != shard => {
             node.shards.opened()[other].resubmit(rerouted.into_pipeline())
         }
@@ -105,10 +107,14 @@ pub async fn execute_rerouted(node: Rc<Gateway>, shard: usize, rerouted: Reroute
             node.shards.opened()[shard].resubmit(rest);
         }
         _ => {
-            let (since, Rerouted { client, payload, locals, rest, .. }) = (rerouted.since(), rerouted);
+            let since = rerouted.since();
+            let Rerouted { client, payload, locals, rest, .. } = rerouted;
             let request = Request::new(node.clone(), client, payload, locals);
+            // The time that the command has spent in the shard counts against its timeout.
             request.start_timeout_at(since);
             execute::run(request).await;
+
+            // Only after the reply, so that the connection's commands keep their order (R40).
             node.shards.opened()[shard].resubmit(rest.restart_timeout());
         }
     }

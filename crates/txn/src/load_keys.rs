@@ -37,11 +37,14 @@ const AFTER_FAILURE: CommandError =
 
 /// Stores chunk `number` of the restore with this ID.
 pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8]) -> Result<(), CommandError> {
-    let (began, age_ms) = (Instant::now(), node.now_ms());
+    let began = Instant::now();
+    let age_ms = node.now_ms();
+    let abandons = chunk.eq_ignore_ascii_case(ABANDON);
     loop {
         let next = next_chunk(node, id).await?;
         let steps = match number.cmp(&next) {
-            _ if chunk.eq_ignore_ascii_case(ABANDON) => Vec::new(),
+            _ if abandons => Vec::new(),
+            // An earlier load has stored this chunk.
             Ordering::Less => return Ok(()),
             Ordering::Greater => return Err(AFTER_FAILURE),
             Ordering::Equal => open_chunk(chunk, number).ok_or(DAMAGED)?,
@@ -50,6 +53,7 @@ pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8])
         let mut txn = Attempt::new(node, age_ms);
         let outcome = store(node, &mut txn, id, next, &steps).await;
         txn.release(&outcome);
+
         match outcome {
             Err(TxnError::Retry(_)) if began.elapsed() < node.config.write_timeout() => {
                 clock::sleep(RETRY_PAUSE).await
@@ -59,7 +63,7 @@ pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8])
             // Another load has advanced.
             Err(TxnError::WatchBroken) => {}
             Ok(()) => {
-                if chunk.eq_ignore_ascii_case(ABANDON) {
+                if abandons {
                     tracing::warn!(
                         next,
                         "the load of the restored keys is abandoned: the keys from this chunk on are missing"
@@ -77,6 +81,7 @@ async fn next_chunk(node: &Rc<Gateway>, id: &[u8]) -> Result<u64, CommandError> 
     let setting =
         node.replica.with_keyspace(|k| k.metadata().get(PENDING_KEYS_SETTING).cloned()).unwrap_or_default();
     setting
+        // The setting is the ID of the restore, a space, and the number.
         .strip_prefix(id)
         .and_then(|rest| str::from_utf8(rest.strip_prefix(b" ")?).ok()?.parse().ok())
         .ok_or(NOT_EXPECTED)
@@ -91,12 +96,8 @@ async fn store(
     number: u64,
     steps: &[(&[u8], &[u8])],
 ) -> Result<(), TxnError> {
-    // Cluster version 6 has no locks on slots.
-    let exclusion = match node.replica.with_keyspace(|k| k.level().scales_out) {
-        true => LockRequest { slots: Some(NO_SLOTS), ..LockRequest::default() },
-        false => LockRequest { whole_shard: true, ..LockRequest::default() },
-    };
-    txn.prepare(&BTreeMap::from([(0, exclusion)])).await?;
+    // Another load may have stored the chunk before this one has the lock.
+    txn.prepare(&BTreeMap::from([(0, lock_of_load(node))])).await?;
     if next_chunk(node, id).await.map_err(TxnError::Failed)? != number {
         return Err(TxnError::WatchBroken);
     }
@@ -112,8 +113,21 @@ async fn store(
     if locks.keys().any(|log| node.shards.opened()[*log].memory_is_short()) {
         return Err(TxnError::Failed(CommandError::OOM));
     }
-    writes.entry(0).or_default().extend(progress_step(id, (!steps.is_empty()).then_some(number + 1)));
+
+    // The progress commits with the keys, so that a repeated load neither skips nor repeats a chunk.
+    let next = (!steps.is_empty()).then_some(number + 1);
+    writes.entry(0).or_default().extend(progress_step(id, next));
 
     txn.prepare(&locks).await?;
-    txn.commit(txn.time_ms(), writes).await?.await.map_err(|_| CONFLICT)
+    let commits = txn.commit(txn.time_ms(), writes).await?;
+    commits.await.map_err(|_| CONFLICT)
+}
+
+/// The lock in log 0 that excludes other loads.
+fn lock_of_load(node: &Gateway) -> LockRequest<'static> {
+    // Cluster version 6 has no locks on slots.
+    if !node.replica.with_keyspace(|k| k.level().scales_out) {
+        return LockRequest { whole_shard: true, ..LockRequest::default() };
+    }
+    LockRequest { slots: Some(NO_SLOTS), ..LockRequest::default() }
 }

@@ -31,7 +31,9 @@ struct KeyQueue {
 
 /// The queues of all keys, by key hash.
 #[derive(Default)]
-pub(crate) struct LockQueue(RefCell<BTreeMap<u64, KeyQueue>>);
+pub(crate) struct LockQueue {
+    queues: RefCell<BTreeMap<u64, KeyQueue>>,
+}
 
 /// A transaction's position in the queues of its keys. Dropping it lets the successors proceed.
 pub(crate) struct Ticket<'a> {
@@ -41,6 +43,23 @@ pub(crate) struct Ticket<'a> {
 }
 
 impl LockQueue {
+    /// Makes a ticket the tail of all its queues, and returns the former tails by key hash. It joins them
+    /// without yielding, so two transactions have the same order in all queues and cannot wait for each
+    /// other.
+    fn join(&self, ticket: &Ticket<'_>, now: Instant) -> Vec<(u64, Finished)> {
+        let mut queues = self.queues.borrow_mut();
+        let mut predecessors = Vec::new();
+        for hash in &ticket.hashes {
+            let new_queue = || KeyQueue { last: ticket.finished.clone(), advanced_at: now };
+            let queue = queues.entry(*hash).or_insert_with(new_queue);
+            if !Rc::ptr_eq(&queue.last, &ticket.finished) {
+                debug_assert!(!queue.last.is_closed(), "a queue is removed when its tail leaves");
+                predecessors.push((*hash, std::mem::replace(&mut queue.last, ticket.finished.clone())));
+            }
+        }
+        predecessors
+    }
+
     /// Joins the queues of `keys` and waits for all predecessors, for at most `limit`.
     pub(crate) async fn wait_for_keys(&self, keys: &Keys, limit: Duration) -> Ticket<'_> {
         let ticket = Ticket {
@@ -48,23 +67,19 @@ impl LockQueue {
             hashes: keys.iter().map(|key| xxh3_64(key)).collect(),
             finished: Rc::new(Semaphore::new(0)),
         };
-        let (began, mut before) = (Instant::now(), Vec::new());
-        for hash in &ticket.hashes {
-            let mut queues = self.0.borrow_mut();
-            let new = || KeyQueue { last: ticket.finished.clone(), advanced_at: began };
-            let queue = queues.entry(*hash).or_insert_with(new);
-            if !Rc::ptr_eq(&queue.last, &ticket.finished) {
-                before.push((*hash, std::mem::replace(&mut queue.last, ticket.finished.clone())));
-            }
-        }
-        for (hash, last) in before {
-            while !last.is_closed() {
-                let moved = self.0.borrow().get(&hash).map_or(began, |queue| queue.advanced_at);
-                let (until, now) = ((began.max(moved) + STALL_TIMEOUT).min(began + limit), Instant::now());
+        let began = Instant::now();
+
+        // The queues only save log entries. A transaction that leaves early still needs its locks.
+        for (hash, predecessor) in self.join(&ticket, began) {
+            while !predecessor.is_closed() {
+                let advanced_at = self.queues.borrow().get(&hash).map_or(began, |queue| queue.advanced_at);
+                let stalled_at = began.max(advanced_at) + STALL_TIMEOUT;
+                let until = stalled_at.min(began + limit);
+                let now = Instant::now();
                 if until <= now {
                     return ticket;
                 }
-                let _closed_or_late = quorate_env::timeout(until - now, last.acquire()).await;
+                let _closed_or_late = quorate_env::timeout(until - now, predecessor.acquire()).await;
             }
         }
         ticket
@@ -74,7 +89,9 @@ impl LockQueue {
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         self.finished.close();
-        let (mut queues, now) = (self.lock_queue.0.borrow_mut(), Instant::now());
+
+        let mut queues = self.lock_queue.queues.borrow_mut();
+        let now = Instant::now();
         for hash in &self.hashes {
             if let Entry::Occupied(mut queue) = queues.entry(*hash) {
                 queue.get_mut().advanced_at = now;

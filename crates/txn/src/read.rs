@@ -63,6 +63,13 @@ pub(crate) enum Attempted {
     NeedsLocks,
 }
 
+impl Attempted {
+    /// The result of a run that was incomplete or has writes. Only `missing` keys can be added without locks.
+    pub(crate) fn after_unusable_run(missing: Vec<Vec<u8>>) -> Self {
+        if missing.is_empty() { Self::NeedsLocks } else { Self::Lacks(missing) }
+    }
+}
+
 /// The result of an optimistic read.
 pub(crate) enum ReadResult {
     Replied,
@@ -75,10 +82,7 @@ pub(crate) enum ReadResult {
 /// Whether the request is XREAD BLOCK, which consumes nothing. Any number of those wake at once, so they
 /// cannot all lock their keys.
 pub(crate) fn is_blocking_read(request: &Request) -> bool {
-    let mut elements = request.elements();
-    let (Some(Element::Command { args, .. }), None) = (elements.next(), elements.next()) else {
-        return false;
-    };
+    let Some(Element::Command { args, .. }) = request.only_element() else { return false };
     resolve(&args).is_ok_and(|command| {
         command.has(Props::KEEPS_DATA) && !command.is_write() && command.may_block(&args)
     })
@@ -102,11 +106,12 @@ pub(crate) fn runs_without_locks(node: &Gateway, base: usize, element: &Element<
                 && (!command.keys.is_empty() || node.shards.shard_set(command, args) == ShardSet::Anywhere)
         })
     };
-    let is_broken = |w: &Watch<'_>| {
-        shards[node.shards.of(w.key)].with_keyspace(|k| {
-            !k.is_metadata_only() && k.watch_broken(w.db, w.key, w.as_of_version, w.existed)
+    let is_broken = |watch: &Watch<'_>| {
+        shards[node.shards.of(watch.key)].with_keyspace(|k| {
+            !k.is_metadata_only() && k.watch_broken(watch.db, watch.key, watch.as_of_version, watch.existed)
         })
     };
+
     element.lines().all(only_reads_keys)
         && !matches!(element, Element::Transaction { watches, .. } if watches.iter().any(is_broken))
 }
@@ -116,36 +121,16 @@ pub(crate) async fn run(request: &Rc<Request>) -> ReadResult {
     run_up_to(request, ATTEMPTS).await
 }
 
-/// The same, with this many attempts.
+/// Makes up to `attempts` attempts to execute a read-only request without locks.
 pub(crate) async fn run_up_to(request: &Rc<Request>, attempts: usize) -> ReadResult {
-    let (node, mut keys) = (&request.node, Vec::new());
-    for element in request.elements() {
-        let dbs = match element {
-            Element::Command { db, .. } if !is_compound(&element) => db..db + 1,
-            // A script can select any database.
-            _ => 0..node.replica.with_keyspace(Keyspace::databases),
-        };
-        for key in element.keys().chain(element.watched()).map(Rc::<[u8]>::from) {
-            if dbs.len() > 1 && keys.len() + dbs.len() > VERSIONS_MAX {
-                return ReadResult::NeedsLocks;
-            }
-            keys.extend(dbs.clone().map(|db| (db, key.clone())));
-        }
-    }
+    let Some(mut keys) = named_keys(request) else { return ReadResult::NeedsLocks };
     let dbs: BTreeSet<usize> = keys.iter().map(|(db, _)| *db).collect();
     if dbs.is_empty() {
         return ReadResult::NeedsLocks;
     }
+
     for _ in 0..attempts {
-        let lacked =
-            || keys.iter().map(|(_, key)| node.shards.with_key(key)).filter(|shard| shard.is_non_hosting());
-        let attempted = match lacked().next() {
-            None => attempt(request, &keys).await,
-            // The replies of a tracking client must stay in order with its invalidations (R136).
-            Some(_) if request.client.is_tracking() || !lacked().all(answers_calls) => break,
-            Some(_) => spread_read::attempt(request, &keys).await,
-        };
-        match attempted {
+        match attempt(request, &keys).await {
             Err(error) => {
                 request.fail(&error);
                 return ReadResult::Replied;
@@ -154,101 +139,160 @@ pub(crate) async fn run_up_to(request: &Rc<Request>, attempts: usize) -> ReadRes
             Ok(Attempted::Blocks(waits)) => return ReadResult::Blocks(waits),
             Ok(Attempted::Changed) => {}
             Ok(Attempted::NeedsLocks) => break,
-            Ok(Attempted::Lacks(missing)) if dbs.len() > 1 && missing.len() * dbs.len() > VERSIONS_MAX => {
-                break;
-            }
             Ok(Attempted::Lacks(missing)) => {
-                keys.extend(missing.iter().flat_map(|key| dbs.iter().map(|db| (*db, key[..].into()))))
+                if dbs.len() > 1 && missing.len() * dbs.len() > VERSIONS_MAX {
+                    break;
+                }
+                keys.extend(missing.iter().flat_map(|key| dbs.iter().map(|db| (*db, key[..].into()))));
             }
         }
     }
     ReadResult::NeedsLocks
 }
 
-/// One attempt on hosted shards.
+/// The keys that a request names or watches, in each database in which it may read them. `None` if a script
+/// or a transaction takes them beyond [`VERSIONS_MAX`].
+fn named_keys(request: &Request) -> Option<Vec<ReadKey>> {
+    let mut keys = Vec::new();
+    for element in request.elements() {
+        let dbs = match element {
+            Element::Command { db, .. } if !is_compound(&element) => db..db + 1,
+            // A script can select any database.
+            _ => 0..request.node.replica.with_keyspace(Keyspace::databases),
+        };
+        for key in element.keys().chain(element.watched()).map(Rc::<[u8]>::from) {
+            if dbs.len() > 1 && keys.len() + dbs.len() > VERSIONS_MAX {
+                return None;
+            }
+            keys.extend(dbs.clone().map(|db| (db, key.clone())));
+        }
+    }
+    Some(keys)
+}
+
+/// One attempt, in the way that the placement of the shards allows.
 async fn attempt(request: &Rc<Request>, keys: &[ReadKey]) -> Result<Attempted, CommandError> {
-    let (node, slot_map) = (&request.node, request.node.shards.slot_map());
+    let shards = &request.node.shards;
+    let non_hosted =
+        || keys.iter().map(|(_, key)| shards.with_key(key)).filter(|shard| shard.is_non_hosting());
+    if non_hosted().next().is_none() {
+        return attempt_on_hosted(request, keys).await;
+    }
+
+    // The replies of a tracking client must stay in order with its invalidations (R136).
+    if request.client.is_tracking() || !non_hosted().all(answers_calls) {
+        return Ok(Attempted::NeedsLocks);
+    }
+    spread_read::attempt(request, keys).await
+}
+
+/// One attempt on hosted shards.
+async fn attempt_on_hosted(request: &Rc<Request>, keys: &[ReadKey]) -> Result<Attempted, CommandError> {
+    debug_assert!(!keys.is_empty(), "a read without keys takes locks");
+    let node = &request.node;
+    let slot_map = node.shards.slot_map();
     let seen: Rc<[SeenKey]> = keys.iter().map(|key| SeenKey::now(node, key)).collect();
     let shards: BTreeSet<usize> = seen.iter().map(|seen| seen.shard).collect();
+
+    // Behind the barrier, a key that is still unchanged had this version when the barrier began.
     request.with_timeout(read_barrier(node, shards.iter().copied())).await.flatten()?;
 
+    // The check and the reply are one step on the executor, so that no entry is applied between them.
     let before = seen.clone();
-    let answer = move |request: &Request| {
+    let check_and_reply = move |request: &Request| {
         let node = &request.node;
         let times = shards.iter().map(|shard| node.shards.opened()[*shard].with_keyspace(Keyspace::time_ms));
         let now_ms = times.fold(node.now_ms(), u64::max);
-        let is_still =
+        let is_unchanged =
             node.shards.is_newest(&slot_map) && seen.iter().all(|seen| seen.is_unchanged(node, now_ms));
-        if is_still { try_reply(request, &seen, now_ms) } else { Attempted::Changed }
+        if is_unchanged { try_reply(request, &seen, now_ms) } else { Attempted::Changed }
     };
-    Ok(match request.on_executor(answer).await {
-        // Entries may have been applied since the read left the executor (R38).
-        Attempted::Blocks(_) if !before.iter().all(|seen| seen.is_unchanged(node, node.now_ms())) => {
-            Attempted::Changed
-        }
-        attempted => attempted,
-    })
+    let attempted = request.on_executor(check_and_reply).await;
+
+    // Entries may have been applied since the read left the executor (R38).
+    let blocks = matches!(attempted, Attempted::Blocks(_));
+    if blocks && !before.iter().all(|seen| seen.is_unchanged(node, node.now_ms())) {
+        return Ok(Attempted::Changed);
+    }
+    Ok(attempted)
 }
 
 /// Replies from the current state of the shards, unless the command blocks or needs more keys than `seen`.
 fn try_reply(request: &Request, seen: &[SeenKey], now_ms: u64) -> Attempted {
-    let (node, slot_map) = (&request.node, request.node.shards.slot_map());
-    let alone = |element| match (Element::shard_set(&element, &slot_map), element) {
-        (ShardSet::One(shard), Element::Command { db, args, .. }) => Some((shard, db, args)),
-        _ => None,
-    };
-    if !request
-        .elements()
-        .filter(is_compound)
-        .all(|element| runs_without_locks(node, seen[0].shard, &element))
-    {
+    let node = &request.node;
+    let base = seen[0].shard;
+    if !request.elements().filter(is_compound).all(|element| runs_without_locks(node, base, &element)) {
         return Attempted::NeedsLocks;
     }
-    if !is_blocking_read(request)
-        && !request.elements().any(|element| is_compound(&element))
-        && let Some(reads) = request.elements().map(alone).collect::<Option<Vec<_>>>()
-    {
-        node.restart_timer();
-        for (shard, db, args) in reads {
-            node.shards.opened()[shard].read_now(&*request.client, db, &args, now_ms);
-        }
+    if reply_from_single_shards(request, now_ms) {
         return Attempted::Replied;
     }
-    let keys = seen.iter().map(|seen| seen.version.key[..].into()).collect();
+
     let (replies, ran) = request.run(&mut RunInput {
-        keys,
+        keys: seen.iter().map(|seen| seen.version.key[..].into()).collect(),
         all: None,
-        base: seen[0].shard,
+        base,
         time_ms: now_ms,
         seed: node.random(),
         remote_reads: Default::default(),
     });
+
+    // Pushes that were held back behind a discarded reply must precede the next reply (R42).
     if !ran.is_complete() || !ran.steps.is_empty() {
         request.client.postpone();
-        return if ran.missing.is_empty() { Attempted::NeedsLocks } else { Attempted::Lacks(ran.missing) };
+        return Attempted::after_unusable_run(ran.missing);
     }
-    match ran.blocked {
-        Some(_) => request.client.postpone(),
-        None => request.deliver(&replies),
+    if let Some(waits) = ran.blocked {
+        request.client.postpone();
+        return Attempted::Blocks(waits);
     }
-    ran.blocked.map_or(Attempted::Replied, Attempted::Blocks)
+    request.deliver(&replies);
+    Attempted::Replied
+}
+
+/// Replies without the workspace if each element is a plain read of one shard. Otherwise does nothing and
+/// returns false.
+fn reply_from_single_shards(request: &Request, now_ms: u64) -> bool {
+    if is_blocking_read(request) || request.elements().any(|element| is_compound(&element)) {
+        return false;
+    }
+    let node = &request.node;
+    let slot_map = node.shards.slot_map();
+    let in_one_shard = |element| match (Element::shard_set(&element, &slot_map), element) {
+        (ShardSet::One(shard), Element::Command { db, args, .. }) => Some((shard, db, args)),
+        _ => None,
+    };
+    let Some(reads) = request.elements().map(in_one_shard).collect::<Option<Vec<_>>>() else { return false };
+
+    node.restart_timer();
+    for (shard, db, args) in reads {
+        node.shards.opened()[shard].read_now(&*request.client, db, &args, now_ms);
+    }
+    true
 }
 
 /// The WATCH tokens of `keys`, each no older than this call. Without a leader a token may be stale, which
 /// EXEC detects.
 pub async fn watch(node: &Gateway, db: usize, keys: &[Vec<u8>]) -> BTreeMap<Vec<u8>, WatchToken> {
     let mut by_shard = BTreeMap::<usize, Vec<Vec<u8>>>::new();
-    keys.iter().for_each(|key| by_shard.entry(node.shards.of(key)).or_default().push(key.clone()));
+    for key in keys {
+        by_shard.entry(node.shards.of(key)).or_default().push(key.clone());
+    }
     let is_current = read_barrier(node, by_shard.keys().copied()).await.is_ok();
+
     let each = by_shard.into_iter().map(async |(shard, keys)| {
         let shard = &node.shards.opened()[shard];
-        let tokens = match is_current {
-            true => tokens_after_release(node, shard, db, &keys).await.ok(),
-            false if shard.is_non_hosting() => None,
-            false => shard.watch_tokens(db, keys.clone(), node.now_ms()).await.ok(),
+        let tokens = if is_current {
+            tokens_after_release(node, shard, db, &keys).await.ok()
+        } else if shard.is_non_hosting() {
+            None
+        } else {
+            shard.watch_tokens(db, keys.clone(), node.now_ms()).await.ok()
         };
-        let tokens = tokens.into_iter().flatten().chain(std::iter::repeat((0, true)));
-        keys.into_iter().zip(tokens.map(|(version, existed)| WatchToken { version, existed }))
+        let tokens = tokens.into_iter().flatten().map(|(version, existed)| WatchToken { version, existed });
+        // A key without a token gets one that is older than any write.
+        let oldest = std::iter::repeat_with(|| WatchToken { version: 0, existed: true });
+        keys.into_iter().zip(tokens.chain(oldest))
     });
     join_all(each).await.into_iter().flatten().collect()
 }
@@ -268,10 +312,12 @@ async fn tokens_after_release(
     loop {
         let _late = until_released(node, shard, Some(keys.to_vec())).await;
         let tokens = shard.watch_tokens(db, keys.to_vec(), node.now_ms()).await?;
-        let is_held = |(key, (version, _)): (&Vec<u8>, &(u64, bool))| {
+
+        let lacks_version = |(key, (version, _)): (&Vec<u8>, &(u64, bool))| {
             *version == 0 && shard.with_keyspace(|k| k.owns(key))
         };
-        if !keys.iter().zip(&tokens).any(is_held) || since.elapsed() > node.config.write_timeout() / 2 {
+        let has_all_versions = !keys.iter().zip(&tokens).any(lacks_version);
+        if has_all_versions || since.elapsed() > node.config.write_timeout() / 2 {
             return Ok(tokens);
         }
         clock::sleep(POLL_INTERVAL).await;
@@ -285,7 +331,8 @@ pub async fn until_released(
     shard: &Replica,
     keys: Option<Vec<Vec<u8>>>,
 ) -> Result<(), CommandError> {
-    let (since, holders) = (Instant::now(), shard.holders(keys).await?);
+    let since = Instant::now();
+    let holders = shard.holders(keys).await?;
     while !holders.is_empty() && shard.is_held_by(holders.clone()).await? {
         if since.elapsed() > node.config.write_timeout() {
             return Err(Failure::Held.error());
@@ -302,7 +349,10 @@ pub async fn read_barrier(
     shards: impl IntoIterator<Item = usize>,
 ) -> Result<(), CommandError> {
     let ask = |shard: usize| node.shards.opened()[shard].read_internal_by(NODE_USER, 0, &[b"PING"]);
-    for answer in shards.into_iter().map(ask).collect::<Vec<_>>() {
+    // All reads are sent before the first is awaited, so that the barrier takes one round trip.
+    let answers: Vec<_> = shards.into_iter().map(ask).collect();
+
+    for answer in answers {
         let answer = answer.await;
         if answer.starts_with(b"-") {
             return Err(error_of(&answer));

@@ -15,7 +15,8 @@ use crate::two_phase_commit::{CONFLICT, TxnError};
 
 /// The most bytes fetched from one shard at once.
 const BYTES_MAX: usize = 256 << 20;
-/// The same limit for a pipeline. Beyond it, the commands are sent to their shards one by one.
+/// The most bytes fetched from one shard for a pipeline. Beyond it, the commands are sent to their shards one
+/// by one.
 const PIPELINE_BYTES_MAX: usize = 1 << 20;
 /// A round trip with a further run costs about as much as fetching this many bytes.
 const ROUND_BYTES: usize = 32 << 10;
@@ -55,10 +56,17 @@ impl RemoteReads {
         &mut self,
         request: &Request,
         shards: &BTreeSet<usize>,
-        (keys, all): (&Keys, Option<AllKeys>),
+        keys: &Keys,
+        all: Option<AllKeys>,
         time_ms: u64,
     ) -> Result<(), TxnError> {
-        let (replicas, slot_map) = (request.node.shards.opened(), request.node.shards.slot_map());
+        debug_assert!(
+            self.complete.iter().all(|shard| self.parts.contains_key(shard)),
+            "a shard is skipped only if its keys were fetched"
+        );
+        let replicas = request.node.shards.opened();
+        let slot_map = request.node.shards.slot_map();
+
         // A shard that has become hosted keeps its part, which must then get the new keys too.
         let is_remote = |shard: &&usize| replicas[**shard].is_non_hosting() || self.parts.contains_key(shard);
         let remote = shards.iter().filter(is_remote).filter(|shard| !self.complete.contains(shard));
@@ -75,16 +83,28 @@ impl RemoteReads {
                 self.fetched.insert(key.clone());
             }
         }
+        // A shard without keys is fetched once too, because `check` requires a part of each.
         wanted.retain(|shard, keys| !keys.is_empty() || !self.parts.contains_key(shard));
         if wanted.is_empty() {
             return Ok(());
         }
+
         self.count_round(request)?;
-        if !wanted.keys().all(|shard| answers_calls(&replicas[*shard])) {
-            return self
-                .fetch_whole(request, wanted.into_iter().map(|(shard, keys)| (shard, Some(keys))).collect())
-                .await;
+        if wanted.keys().all(|shard| answers_calls(&replicas[*shard])) {
+            return self.fetch_small(request, wanted, time_ms).await;
         }
+        // At an older cluster version, no leader executes commands on large values for this node.
+        self.fetch_whole(request, wanted.into_iter().map(|(shard, keys)| (shard, Some(keys))).collect()).await
+    }
+
+    /// Fetches the small values among these keys, and records the other keys as large.
+    async fn fetch_small(
+        &mut self,
+        request: &Request,
+        wanted: BTreeMap<usize, Vec<Vec<u8>>>,
+        time_ms: u64,
+    ) -> Result<(), TxnError> {
+        let replicas = request.node.shards.opened();
         let value_max = request.node.config.fetch_value_max();
         let each = wanted.into_iter().map(async |(shard, keys)| {
             let read = replicas[shard].read_small(remote_read_for(request, Some(keys)), value_max, time_ms);
@@ -125,10 +145,13 @@ impl RemoteReads {
         let earlier = self.parts.remove(&shard);
         let restore = move |_: &Keyspace| {
             Keyspace::from_snapshot(&snapshot).map(|mut part| {
-                earlier.into_iter().for_each(|earlier| part.add_earlier_read(earlier));
+                if let Some(earlier) = earlier {
+                    part.add_earlier_read(earlier);
+                }
                 part
             })
         };
+
         let part = node.shards.opened()[shard].with_keyspace_on_executor(restore).await.map_err(|error| {
             TxnError::Failed(CommandError::new(format!("ERR the command was not applied: {error}")))
         })?;
@@ -144,6 +167,7 @@ impl RemoteReads {
         if self.rounds > FREE_ROUNDS {
             self.large.need_whole_up_to(self.bytes_worth_fetching());
         }
+
         let mut whole = BTreeMap::<usize, Option<Vec<Vec<u8>>>>::new();
         for (shard, key) in self.large.take_keys_to_fetch() {
             whole.entry(shard).or_default().get_or_insert_default().push(key);
@@ -167,6 +191,7 @@ impl RemoteReads {
         Ok(())
     }
 
+    /// Counts a round trip. Fails if there have been many, and the request's time is up.
     fn count_round(&mut self, request: &Request) -> Result<(), TxnError> {
         self.rounds += 1;
         self.since.get_or_insert_with(Instant::now);
@@ -177,8 +202,10 @@ impl RemoteReads {
     /// As many bytes as the rounds so far have cost. Fetching them at most doubles the cost of the request.
     fn bytes_worth_fetching(&self) -> usize {
         // Each round repeats the earlier commands, so those of a long transaction get slower.
-        let in_time = self.since.map_or(0, |since| since.elapsed().as_nanos() / NS_PER_BYTE);
-        (self.rounds * ROUND_BYTES).max(usize::try_from(in_time).unwrap_or(usize::MAX)).min(BYTES_MAX / 4)
+        let by_time = self.since.map_or(0, |since| since.elapsed().as_nanos() / NS_PER_BYTE);
+        let by_time = usize::try_from(by_time).unwrap_or(usize::MAX);
+        let by_rounds = self.rounds * ROUND_BYTES;
+        by_rounds.max(by_time).min(BYTES_MAX / 4)
     }
 
     /// Whether a script that finds one key after the other is served sooner by all keys of the non-hosted
@@ -194,9 +221,8 @@ impl RemoteReads {
         let mut reads = Self::default();
         if let Some(to) = to.filter(|to| node.shards.opened()[*to].is_non_hosting()) {
             let read = node.shards.opened()[to].remote_read(RemoteRead::for_migration()).await;
-            reads
-                .add_part(node, to, read.map_err(TxnError::Failed)?.ok_or(TxnError::Failed(TOO_LARGE))?)
-                .await?;
+            let snapshot = read.map_err(TxnError::Failed)?.ok_or(TxnError::Failed(TOO_LARGE))?;
+            reads.add_part(node, to, snapshot).await?;
         }
         Ok(reads)
     }

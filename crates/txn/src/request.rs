@@ -7,11 +7,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, timeout};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::{BatchBuilder, Header, elements};
 use quorate_keyspace::command::resolve;
-use quorate_keyspace::{AllKeys, CommandError, Element, Host, Keyspace, REFUSABLE_BYTES, Reply, RunResult};
+use quorate_keyspace::{
+    AllKeys, CommandError, Element, Host, Keyspace, REFUSABLE_BYTES, Reply, RunResult, Workspace,
+};
 use quorate_replica::{Client, Failure, LocalStep, report_script_line};
 use tokio::sync::Notify;
 
@@ -91,9 +93,8 @@ impl Request {
     /// may have been spent in scripts or in the lock queue, and a step that is making progress should not be
     /// cut short.
     pub(crate) async fn with_timeout<T>(&self, step: impl Future<Output = T>) -> Result<T, CommandError> {
-        if is_injected(Bug::TimeoutForEachStep) {
-            return Ok(step.await);
-        }
+        inject!(TimeoutForEachStep => return Ok(step.await));
+
         let mut step = pin!(step);
         if let Ok(done) = timeout(self.time_left(), &mut step).await {
             return Ok(done);
@@ -105,11 +106,19 @@ impl Request {
         elements(&self.payload)
     }
 
+    /// The element of the request, if it has exactly one.
+    pub(crate) fn only_element(&self) -> Option<Element<'_>> {
+        let mut elements = self.elements();
+        let first = elements.next()?;
+        elements.next().is_none().then_some(first)
+    }
+
     /// The keys that the request names or watches.
     pub(crate) fn keys(&self) -> Keys {
         let mut keys = Vec::new();
-        self.elements()
-            .for_each(|element| keys.extend(element.keys().chain(element.watched()).map(Rc::from)));
+        for element in self.elements() {
+            keys.extend(element.keys().chain(element.watched()).map(Rc::from));
+        }
         keys.into_iter().collect()
     }
 
@@ -122,72 +131,117 @@ impl Request {
     /// Executes the request in the node's workspace, on the current contents of the shards. Returns its
     /// replies and its writes, and changes no shard.
     pub(crate) fn run(&self, input: &mut RunInput) -> (Replies, RunResult) {
-        let (node, shards) = (&self.node, self.node.shards.all());
+        let node = &self.node;
         let mut workspace = node.txn_state.workspace.borrow_mut();
+
+        // PUBLISH replies with the number of subscribers, which an internal command gives the workspace.
         let listeners = self.subscriber_counts();
-        let first = (!listeners.is_empty()).then(|| {
+        let set_listeners = (!listeners.is_empty()).then(|| {
             let words = listeners.iter().flatten().map(Vec::as_slice);
             let args = std::iter::once(&b"\0listeners"[..]).chain(words).collect();
             Element::Command { user: NODE_USER, follows: false, db: 0, args }
         });
-        let mut draft =
-            ReplyCollector { request: self, internal: first.iter().len(), replies: Replies::default() };
-        let elements: Vec<_> = first.into_iter().chain(self.elements()).collect();
+        let internal = usize::from(set_listeners.is_some());
+        let mut collector = ReplyCollector { request: self, internal, replies: Replies::default() };
+        let elements: Vec<_> = set_listeners.into_iter().chain(self.elements()).collect();
+
         workspace.begin(node.shards.slot_map(), &elements);
-        let mut touched = BTreeSet::from([input.base]);
         self.report_expired_keys(input);
+        // The workspace borrows the large keys for this run, and records in them what it lacks.
         workspace.swap_remote_keys(&mut input.remote_reads.large);
+        let touched = self.load_keys(&mut workspace, input);
+
+        let header = self.header(input, &touched);
+        node.restart_timer();
+        let mut ran =
+            input.remote_reads.with(node, input.base, |base| workspace.run(base, &header, &mut collector));
+        self.add_script_steps(&mut workspace, input, &elements, touched, &mut ran);
+        self.report_run(&mut workspace, &ran);
+
+        workspace.swap_remote_keys(&mut input.remote_reads.large);
+        workspace.clear();
+        (collector.replies, ran)
+    }
+
+    /// Loads the keys of `input` into the workspace. Returns the shards of the named keys, and the base.
+    fn load_keys(&self, workspace: &mut Workspace, input: &RunInput) -> BTreeSet<usize> {
+        let node = &self.node;
+        let shards = node.shards.all();
+        let mut touched = BTreeSet::from([input.base]);
         for key in &input.keys {
             let shard = node.shards.of(key);
             touched.insert(shard);
             input.remote_reads.with(node, shard, |k| workspace.load(k, key));
         }
+
         if input.all.is_some() {
             workspace.mark_all_locked();
         }
         if shards.iter().all(answers_calls) {
             workspace.offer_listings();
         }
-        for number in (0..shards.len()).filter(|_| input.all == Some(AllKeys::Loaded)) {
-            input.remote_reads.with(node, number, |k| workspace.load_all(number, k));
+        if input.all == Some(AllKeys::Loaded) {
+            for shard in 0..shards.len() {
+                input.remote_reads.with(node, shard, |k| workspace.load_all(shard, k));
+            }
         }
-        let header = Header {
+        touched
+    }
+
+    /// The header that a leader would give the request. No participant may refuse committed writes, so the
+    /// run must know whether any of the `touched` shards is short of memory (R28).
+    fn header(&self, input: &RunInput, touched: &BTreeSet<usize>) -> Header {
+        let shards = self.node.shards.all();
+        let hosted_base = if shards[input.base].is_non_hosting() { 0 } else { input.base };
+        Header {
             time_ms: input.time_ms,
             seed: input.seed,
             memory_short: touched.iter().any(|shard| shards[*shard].memory_is_short()),
             memory: shards[0].memory_stamp(),
-            few_replicas: shards[if shards[input.base].is_non_hosting() { 0 } else { input.base }]
-                .with_keyspace(Keyspace::lacks_replicas),
+            few_replicas: shards[hosted_base].with_keyspace(Keyspace::lacks_replicas),
             ..Header::default()
-        };
-        node.restart_timer();
-        let mut ran =
-            input.remote_reads.with(node, input.base, |base| workspace.run(base, &header, &mut draft));
+        }
+    }
+
+    /// Adds the writes that give the `touched` shards the scripts of the request that they lack.
+    fn add_script_steps(
+        &self,
+        workspace: &mut Workspace,
+        input: &RunInput,
+        elements: &[Element<'_>],
+        touched: BTreeSet<usize>,
+        ran: &mut RunResult,
+    ) {
+        let shards = self.node.shards.all();
         // A shard that this node does not host seems to lack every script. It gets one only if it could have
         // run it alone.
-        let is_one_shard =
-            input.keys.iter().map(|key| node.shards.of(key)).collect::<BTreeSet<_>>().len() == 1;
+        let shards_of_keys: BTreeSet<_> = input.keys.iter().map(|key| self.node.shards.of(key)).collect();
+        let is_one_shard = shards_of_keys.len() == 1;
         let gets_scripts =
             |shard: &usize| *shard != input.base && (is_one_shard || !shards[*shard].is_non_hosting());
+
         for shard in touched.into_iter().filter(gets_scripts) {
-            let steps = shards[shard].with_keyspace(|k| workspace.scripts_for(&elements, k));
+            let steps = shards[shard].with_keyspace(|k| workspace.scripts_for(elements, k));
             if !steps.is_empty() {
                 ran.steps.entry(shard).or_default().extend(steps);
             }
         }
+    }
+
+    /// Passes on the log lines of scripts. Jobs and key accesses are reported only for a complete run,
+    /// because any other is repeated.
+    fn report_run(&self, workspace: &mut Workspace, ran: &RunResult) {
         workspace.take_script_lines().iter().for_each(report_script_line);
         if ran.is_complete()
-            && let Some(host) = node.host()
+            && let Some(host) = self.node.host()
         {
             host.report_jobs(workspace.take_reports());
         }
+
         let accessed = workspace.take_accessed();
         if ran.is_complete() && self.client.touches() {
             self.record_accesses(accessed);
         }
-        workspace.swap_remote_keys(&mut input.remote_reads.large);
-        workspace.clear();
-        (draft.replies, ran)
     }
 
     /// Tells the shards which of their keys the workspace has read, so that eviction spares those.
@@ -216,10 +270,12 @@ impl Request {
                 let (replies, ran) = run(request, &mut input);
                 Ok((replies, ran, input))
             };
-            match self.on_executor(once).await? {
-                (_, ran, kept) if ran.needs_remote => input = kept,
-                ended => return Ok(ended),
+            let (replies, ran, used_input) = self.on_executor(once).await?;
+            if !ran.needs_remote {
+                return Ok((replies, ran, used_input));
             }
+            input = used_input;
+
             // Pushes that were held back behind a discarded reply must precede the next reply (R42).
             self.client.postpone();
             input.remote_reads.complete_run(self).await?;
@@ -254,6 +310,7 @@ impl Request {
         let may_publish = |args: &&[&[u8]]| {
             resolve(args).is_ok_and(|command| node.replica.with_keyspace(|k| k.may_publish(command, args)))
         };
+
         let elements: Vec<_> = self.elements().collect();
         let mut lines = elements.iter().flat_map(Element::lines).filter(may_publish).peekable();
         match lines.peek() {
@@ -284,6 +341,8 @@ impl Request {
                 reply: RefCell::default(),
                 done: Notify::new(),
             });
+
+            // The next command may go to another shard, so it waits for this reply (R40).
             self.node.shards.opened()[shard].write(&(step.clone() as Rc<dyn Client>), *db, args);
             step.done.notified().await;
             self.on_executor(move |request| request.reply(&mut |reply| reply.raw(&step.reply.borrow())))
@@ -305,17 +364,20 @@ impl Request {
         }
     }
 
-    /// Like [`Self::deliver`], on the executor if the replies are large.
+    /// Sends the client all buffered replies, on the executor if they are large.
     pub(crate) async fn deliver_any_size(self: &Rc<Self>, replies: Replies) {
-        match replies.is_large() {
-            true => self.on_executor(move |request| request.deliver(&replies)).await,
-            false => self.deliver(&replies),
+        if replies.is_large() {
+            self.on_executor(move |request| request.deliver(&replies)).await;
+        } else {
+            self.deliver(&replies);
         }
     }
 
     /// Replies to every command with `error`.
     pub(crate) fn fail(&self, error: &CommandError) {
-        self.elements().for_each(|_| self.reply(&mut |reply| reply.error(error)));
+        for _ in self.elements() {
+            self.reply(&mut |reply| reply.error(error));
+        }
     }
 }
 
@@ -362,9 +424,10 @@ impl Host for ReplyCollector<'_> {
     }
 
     fn reply(&mut self, n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
-        match n < self.internal {
-            true => run(&mut Reply::discard()),
-            false => self.request.client.write_deferred(&mut self.replies.bytes, run),
+        if n < self.internal {
+            run(&mut Reply::discard());
+        } else {
+            self.request.client.write_deferred(&mut self.replies.bytes, run);
         }
     }
 

@@ -19,7 +19,7 @@ use tokio::task::spawn_local;
 use crate::execute;
 use crate::gateway::Gateway;
 use crate::request::Request;
-use crate::two_phase_commit::{abort_unless_committed, acknowledge, finish_participant};
+use crate::two_phase_commit::{FINAL_TIME_MS, abort_unless_committed, acknowledge, finish_participant};
 
 /// How often to scan for abandoned locks.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -33,7 +33,8 @@ const GATEWAY_TIMEOUT: Duration = Duration::from_millis(500);
 /// A log line has this much of the name of a queue.
 const QUEUE_NAME_BYTES_MAX: usize = 200;
 
-/// The tasks in progress, by transaction and shard.
+/// The tasks in progress, by transaction and shard. A task that concerns no single transaction has an ID with
+/// the number 0, which no transaction has.
 type InProgress = Rc<RefCell<BTreeSet<(TxnId, usize)>>>;
 
 /// Background task: resolves abandoned locks in the shards that this node leads.
@@ -44,77 +45,137 @@ pub(crate) async fn run_lock_resolver(node: Rc<Gateway>) {
         if let Some(host) = node.host() {
             host.refresh_routes();
         }
+
         // With one log, only `QUORATE LOAD` takes locks.
-        if !node.shards.is_multi_shard() && node.replica.with_keyspace(|k| k.stale_locks(u64::MAX).is_empty())
-        {
+        if !node.shards.is_multi_shard() && all_locks(&node.replica).is_empty() {
             continue;
         }
         node.shards.count_evictable();
         // An installed snapshot changes keys without applying entries.
         node.txn_state.on_applied();
+
         for (shard, replica) in node.shards.opened().iter().enumerate() {
             if !replica.leads() {
+                // Only the leader runs the commands of jobs.
                 while replica.take_due_call().is_some() {}
                 continue;
             }
-            let runs_jobs = node.config.run_cross_shard_jobs() && !node.cluster.is_out_of_space();
-            if runs_jobs && replica.with_keyspace(|k| k.has_due_calls()) {
-                spawn_once(&in_progress, (TxnId::default(), shard), run_job_commands(node.clone(), shard));
-            }
-            for id in silent_lock_holders(replica) {
-                let replica = replica.clone();
-                let asking = async move { replica.consensus().ping_non_hosting(id).await };
-                spawn_once(&in_progress, (TxnId { node: id, ..TxnId::default() }, shard), asking);
-            }
-            let before_ms = node.now_ms().saturating_sub(LOCK_AGE_MIN.as_millis() as u64);
-            // While the clock is behind the log's time, the age of a lock is unknown.
-            let ahead_ms = node.now_ms() + LOCK_AGE_MIN.as_millis() as u64;
-            let locks = replica
-                .with_keyspace(|k| k.stale_locks(if k.time_ms() > ahead_ms { u64::MAX } else { before_ms }));
-            let old = replica
-                .with_keyspace(|k| k.stale_locks(before_ms.saturating_sub(LOCK_AGE_MAX.as_millis() as u64)));
-            for (tid, coordinator) in
-                locks.into_iter().filter(|(tid, _)| !has_live_gateway(&node, *tid)).chain(old)
-            {
-                spawn_once(
-                    &in_progress,
-                    (tid, shard),
-                    resolve_lock(node.clone(), tid, coordinator as usize, shard),
-                );
-            }
-            let unsettled = replica.with_keyspace(|k| k.unresolved_commits());
+            let leader = ShardLeader { node: &node, shard, replica, in_progress: &in_progress };
+            leader.start_job_commands();
+            leader.probe_silent_lock_holders();
+            leader.resolve_abandoned_locks();
+            leader.recover_abandoned_commits();
+        }
+    }
+}
 
-            for (tid, others) in unsettled.into_iter().filter(|(tid, _)| !has_live_gateway(&node, *tid)) {
-                if !others.is_empty() || !node.cluster.view().members.contains_key(&tid.node) {
-                    spawn_once(&in_progress, (tid, shard), recover_commit(node.clone(), tid, shard, others));
-                }
+/// The periodic work of this node for one shard that it leads. No step waits: each starts tasks, so that an
+/// unreachable shard delays no other.
+struct ShardLeader<'a> {
+    node: &'a Rc<Gateway>,
+    shard: usize,
+    replica: &'a Replica,
+    in_progress: &'a InProgress,
+}
+
+impl ShardLeader<'_> {
+    fn start_job_commands(&self) {
+        let runs_jobs = self.node.config.run_cross_shard_jobs() && !self.node.cluster.is_out_of_space();
+        if runs_jobs && self.replica.with_keyspace(|k| k.has_due_calls()) {
+            self.spawn_once(TxnId::default(), run_job_commands(self.node.clone(), self.shard));
+        }
+    }
+
+    fn probe_silent_lock_holders(&self) {
+        for id in silent_lock_holders(self.replica) {
+            let replica = self.replica.clone();
+            let probe = async move { replica.consensus().ping_non_hosting(id).await };
+            self.spawn_once(TxnId { node: id, ..TxnId::default() }, probe);
+        }
+    }
+
+    /// Resolves the locks whose gateway node seems dead, and those older than [`LOCK_AGE_MAX`].
+    fn resolve_abandoned_locks(&self) {
+        let node = self.node;
+        let stale_before_ms = node.now_ms().saturating_sub(LOCK_AGE_MIN.as_millis() as u64);
+        let overdue_before_ms = stale_before_ms.saturating_sub(LOCK_AGE_MAX.as_millis() as u64);
+        let ahead_ms = node.now_ms() + LOCK_AGE_MIN.as_millis() as u64;
+
+        let stale = self.replica.with_keyspace(|k| {
+            // While the clock is behind the log's time, the age of a lock is unknown.
+            let is_clock_behind = k.time_ms() > ahead_ms;
+            k.stale_locks(if is_clock_behind { u64::MAX } else { stale_before_ms })
+        });
+        let overdue = self.replica.with_keyspace(|k| k.stale_locks(overdue_before_ms));
+        let abandoned = stale.into_iter().filter(|(tid, _)| !has_live_gateway(node, *tid));
+
+        for (tid, coordinator) in abandoned.chain(overdue) {
+            self.spawn_once(tid, resolve_lock(node.clone(), tid, coordinator as usize, self.shard));
+        }
+    }
+
+    /// Finishes the transactions that have their commit record in this shard, and whose gateway node seems
+    /// dead.
+    fn recover_abandoned_commits(&self) {
+        let node = self.node;
+        for (tid, participants) in self.replica.with_keyspace(|k| k.unresolved_commits()) {
+            if has_live_gateway(node, tid) {
+                continue;
+            }
+            // A member may return and ask for the outcome, so its record stays (R27).
+            if !participants.is_empty() || has_left(node, tid.node) {
+                self.spawn_once(tid, recover_commit(node.clone(), tid, self.shard, participants));
             }
         }
     }
+
+    /// Starts `work`, unless an earlier scan has started a task for `tid` in this shard that is still
+    /// running.
+    fn spawn_once(&self, tid: TxnId, work: impl Future<Output = ()> + 'static) {
+        let task = (tid, self.shard);
+        let is_new = self.in_progress.borrow_mut().insert(task);
+        if is_new {
+            let in_progress = self.in_progress.clone();
+            spawn_local(async move {
+                work.await;
+                in_progress.borrow_mut().remove(&task);
+            });
+        }
+    }
+}
+
+/// The transactions with locks in a shard, each with its coordinator shard.
+fn all_locks(shard: &Replica) -> Vec<(TxnId, u64)> {
+    shard.with_keyspace(|k| k.stale_locks(u64::MAX))
+}
+
+/// Whether node `id` is no member of the cluster, as far as this node knows.
+fn has_left(node: &Gateway, id: u64) -> bool {
+    !node.cluster.view().members.contains_key(&id)
 }
 
 /// The non-hosting nodes that hold locks in a shard and will soon be presumed dead. The leader probes them;
 /// otherwise a long transaction could never commit.
 fn silent_lock_holders(shard: &Replica) -> BTreeSet<u64> {
-    let holders = shard.with_keyspace(|k| k.stale_locks(u64::MAX));
-    let mut nodes: BTreeSet<u64> = holders.iter().map(|(tid, _)| tid.node).collect();
+    let mut nodes: BTreeSet<u64> = all_locks(shard).iter().map(|(tid, _)| tid.node).collect();
     let group = shard.consensus();
     nodes.retain(|id| !group.has_heard(*id, GATEWAY_TIMEOUT / 2) && !group.view().members.contains_key(id));
     nodes
 }
 
 /// Whether the gateway node of a transaction still drives it, as far as this node knows. A false negative is
-/// safe.
+/// safe: the coordinator shard then aborts the transaction, unless it has committed.
 fn has_live_gateway(node: &Gateway, tid: TxnId) -> bool {
-    let first = node.replica.consensus();
-    let identity = first.identity();
+    let identity = node.replica.consensus().identity();
     if tid.node == identity.node_id() {
         return tid.start == identity.start();
     }
-    let is_latest = node.shards.all().iter().all(|shard| {
-        shard.with_keyspace(|k| k.gateway_cursor(tid.node).is_none_or(|origin| origin.start <= tid.start))
+
+    // A node that has restarted answers, but has forgotten its transactions.
+    let has_restarted = node.shards.all().iter().any(|shard| {
+        shard.with_keyspace(|k| k.gateway_cursor(tid.node).is_some_and(|cursor| cursor.start > tid.start))
     });
-    is_latest && is_alive(node, tid.node)
+    !has_restarted && is_alive(node, tid.node)
 }
 
 /// Whether this node, which leads some shard, has recently heard from node `id`.
@@ -122,27 +183,19 @@ fn is_alive(node: &Gateway, id: u64) -> bool {
     node.cluster.groups().iter().any(|group| group.has_heard(id, GATEWAY_TIMEOUT))
 }
 
-fn spawn_once(in_progress: &InProgress, what: (TxnId, usize), work: impl Future<Output = ()> + 'static) {
-    if in_progress.borrow_mut().insert(what) {
-        let in_progress = in_progress.clone();
-        spawn_local(async move {
-            work.await;
-            in_progress.borrow_mut().remove(&what);
-        });
-    }
-}
-
 /// Asks the coordinator shard for the outcome of a transaction, then commits or aborts it in `shard`.
 async fn resolve_lock(node: Rc<Gateway>, tid: TxnId, coordinator: usize, shard: usize) {
     let Some(of_coordinator) = node.shards.opened().get(coordinator) else { return };
-    // A nonzero time marks the abort as final: no gateway node will retry.
-    let left = if abort_unless_committed(of_coordinator, tid).await {
-        Some((1, Vec::new()))
+
+    let outcome = if abort_unless_committed(of_coordinator, tid).await {
+        // No gateway node will retry, so the keys are not reserved.
+        Some((FINAL_TIME_MS, Vec::new()))
     } else {
         participant_writes(&node, tid, coordinator, shard).await
     };
-    // `None`: the shard is known to have committed already.
-    if let Some((time_ms, writes)) = left {
+
+    // Without its writes, a committed transaction keeps its locks: a release would lose the writes.
+    if let Some((time_ms, writes)) = outcome {
         finish_participant(&node.shards.opened()[shard], tid, time_ms, writes).await;
     }
 }
@@ -174,8 +227,8 @@ async fn run_job_commands(node: Rc<Gateway>, shard: usize) {
     }
 }
 
-/// The commit time of a transaction and the writes of `shard`, unless that shard is known to have applied
-/// them.
+/// The commit time of a transaction and the writes of `shard`. `None` if that shard is known to have applied
+/// them, or if the commit record cannot be read.
 async fn participant_writes(
     node: &Gateway,
     tid: TxnId,
@@ -188,17 +241,21 @@ async fn participant_writes(
 /// Commits a transaction at the participants that have not acknowledged it. If its gateway node has left the
 /// cluster, also acknowledges the commit record on that node's behalf, so that the record can be dropped
 /// (R27).
-async fn recover_commit(node: Rc<Gateway>, tid: TxnId, coordinator: usize, others: Vec<u64>) {
-    let all = node.shards.opened();
-    if !node.cluster.view().members.contains_key(&tid.node) {
-        acknowledge(&all[coordinator], tid, &[]).await;
+async fn recover_commit(node: Rc<Gateway>, tid: TxnId, coordinator: usize, participants: Vec<u64>) {
+    let replicas = node.shards.opened();
+    if has_left(&node, tid.node) {
+        acknowledge(&replicas[coordinator], tid, &[]).await;
     }
-    for other in others.into_iter().map(|other| other as usize) {
-        if let (Some(shard), Some((time_ms, writes))) =
-            (all.get(other), participant_writes(&node, tid, coordinator, other).await)
+
+    for shard in participants.into_iter().map(|shard| shard as usize) {
+        let replica = replicas.get(shard);
+        let pending = participant_writes(&node, tid, coordinator, shard).await;
+        if let Some(replica) = replica
+            && let Some((time_ms, writes)) = pending
         {
-            finish_participant(shard, tid, time_ms, writes).await;
-            acknowledge(&all[coordinator], tid, &[other]).await;
+            // The acknowledgement drops the writes from the commit record, so it follows their commit.
+            finish_participant(replica, tid, time_ms, writes).await;
+            acknowledge(&replicas[coordinator], tid, &[shard]).await;
         }
     }
 }

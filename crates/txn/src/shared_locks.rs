@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_env::{Instant, clock, timeout};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::batch::{BatchBuilder, only_element};
 use quorate_keyspace::{Element, Keyspace, ShardSet, TxnId};
 use quorate_replica::{Client, ParkedPipeline, Rerouted, WaitingClients};
@@ -22,7 +22,7 @@ use tokio::task::spawn_local;
 
 use crate::gateway::Gateway;
 use crate::read::read_barrier;
-use crate::two_phase_commit::{abort_unless_committed, acknowledge, finish_participant};
+use crate::two_phase_commit::{FINAL_TIME_MS, abort_unless_committed, acknowledge_all, finish_participant};
 
 /// A transaction takes no further pipeline once it has this many bytes.
 const BYTES_MAX: usize = 1 << 20;
@@ -65,7 +65,8 @@ pub(crate) struct PipelineQueue {
 /// Executes a pipeline in program order. Returns false if nothing was executed and no reply was written.
 /// Otherwise each part has all its replies.
 pub async fn execute_pipeline(node: &Gateway, parts: Vec<PipelinePart>) -> bool {
-    let (queue, (is_done, outcome)) = (&node.txn_state.pipelines, oneshot::channel());
+    let queue = &node.txn_state.pipelines;
+    let (is_done, outcome) = oneshot::channel();
     queue.waiting.borrow_mut().push_back(Pipeline { parts, is_done });
     queue.has_work.notify_one();
     outcome.await.is_ok()
@@ -81,20 +82,23 @@ pub(crate) fn may_take(node: &Gateway, rerouted: &Rerouted) -> bool {
         && rerouted.since().elapsed() < patience(node)
 }
 
-/// Executes such a command under a shared lock, with the similar ones behind it (R132). Returns the commands
-/// that remain.
+/// Executes a command that has met a shared lock under a shared lock of its own, with the similar commands
+/// behind it (R132). Returns the commands that remain.
 pub(crate) async fn execute_rerouted(node: &Gateway, log: usize, rerouted: Rerouted) -> ParkedPipeline {
-    let (slot_map, mut commands, mut count) = (node.shards.slot_map(), BatchBuilder::new(), 0);
+    let slot_map = node.shards.slot_map();
+    let mut commands = BatchBuilder::new();
+    let mut count = 0;
     for element in rerouted
         .leading(|element| element.may_share_locks() && element.shard_set(&slot_map) == ShardSet::One(log))
     {
         if let Element::Command { user, db, args, .. } = element {
-            count = 1 + commands.command_by(user, db, &args);
+            let position = commands.command_by(user, db, &args);
+            count = position + 1;
         }
     }
-    if execute_pipeline(node, vec![PipelinePart { log, commands, count, client: rerouted.client.clone() }])
-        .await
-    {
+
+    let part = PipelinePart { log, commands, count, client: rerouted.client.clone() };
+    if execute_pipeline(node, vec![part]).await {
         return rerouted.skip(count);
     }
     clock::sleep(BACKOFF[0]).await;
@@ -118,17 +122,21 @@ pub(crate) async fn run_pipelines(node: Rc<Gateway>) {
 
 /// Takes the pipelines of the next transaction. Drops those that need a log without a leader.
 fn take_pipelines(node: &Gateway) -> Vec<Pipeline> {
-    let (queue, mut known) = (&node.txn_state.pipelines, BTreeMap::new());
+    let queue = &node.txn_state.pipelines;
+    let mut availability = BTreeMap::new();
     let mut is_available = |log: usize| {
-        *known.entry(log).or_insert_with(|| {
+        *availability.entry(log).or_insert_with(|| {
             !queue.unresponsive.borrow().contains(&log)
                 && node.shards.opened()[log].consensus().view().leader.is_some()
         })
     };
-    let (mut pipelines, mut bytes) = (Vec::new(), 0);
+
+    let mut pipelines = Vec::new();
+    let mut bytes = 0;
     while bytes < BYTES_MAX
         && let Some(pipeline) = queue.waiting.borrow_mut().pop_front()
     {
+        // Log 0 stores the commit record, so every pipeline needs it.
         if is_available(0) && pipeline.parts.iter().all(|part| is_available(part.log)) {
             bytes += pipeline.parts.iter().map(|part| part.commands.len()).sum::<usize>();
             pipelines.push(pipeline);
@@ -155,7 +163,8 @@ fn mark_unresponsive(node: &Rc<Gateway>, log: usize) {
     }
 }
 
-/// Prepares and commits the pipelines as one transaction.
+/// Prepares and commits the pipelines as one transaction. If it cannot be prepared, the pipelines are
+/// dropped, which tells their callers that nothing was executed.
 async fn execute(node: &Rc<Gateway>, pipelines: Vec<Pipeline>) {
     let mut by_log = BTreeMap::<usize, BatchBuilder>::new();
     for part in pipelines.iter().flat_map(|pipeline| &pipeline.parts) {
@@ -169,27 +178,50 @@ async fn execute(node: &Rc<Gateway>, pipelines: Vec<Pipeline>) {
         since: Instant::now(),
         waiting: Vec::new(),
     };
+
     let mut pauses = BACKOFF.into_iter();
-    while let Err(may_retry) = txn.prepare().await {
+    loop {
+        let prepared = txn.prepare().await;
+        if prepared == Prepared::Everywhere {
+            break;
+        }
         txn.abort();
-        let Some(pause) = pauses.next().filter(|_| may_retry) else { return };
+        if prepared == Prepared::Failed {
+            return;
+        }
+        let Some(pause) = pauses.next() else { return };
         clock::sleep(pause).await;
+        // The abort may still be on its way, and must not release the locks of the retry.
         txn.tid = node.new_transaction();
     }
+
     // Within this task, so that the next transaction is prepared in the entries that run this one.
     let mut commit = Box::pin(txn.commit(pipelines));
     if timeout(patience(node), &mut commit).await.is_err() {
+        // The commit record may have been written, so the commit must not be cancelled.
         spawn_local(commit);
         mark_unresponsive(node, 0);
     }
 }
 
+/// Lets log 0 drop the commit records of the transactions that all their logs have run.
 fn acknowledge_finished(node: &Gateway) {
     for (tid, logs) in node.txn_state.pipelines.finished.take() {
-        spawn_local(join_all([acknowledge(&node.replica, tid, &logs), acknowledge(&node.replica, tid, &[])]));
+        acknowledge_all(&node.replica, tid, &logs);
     }
 }
 
+/// The result of the prepare phase.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Prepared {
+    Everywhere,
+    /// A log has refused the locks, and none has failed. A retry may succeed.
+    Refused,
+    /// A log cannot prepare the commands, or has not answered in time.
+    Failed,
+}
+
+/// The combined pipelines of this node, from their prepare to their replies.
 struct Transaction {
     node: Rc<Gateway>,
     tid: TxnId,
@@ -201,61 +233,69 @@ struct Transaction {
 }
 
 impl Transaction {
-    /// Prepares the commands in all logs. An error says whether a retry may succeed.
-    async fn prepare(&self) -> Result<(), bool> {
-        let (node, tid) = (&self.node, self.tid.to_bytes());
+    /// Prepares the commands in all logs.
+    async fn prepare(&self) -> Prepared {
+        let node = &self.node;
+        let tid = self.tid.to_bytes();
         let answers = self.commands.iter().map(|(log, commands)| {
             timeout(patience(node), node.shards.opened()[*log].write_internal(&[b"\0share", &tid, commands]))
         });
-        let (mut is_refused, mut has_failed) = (false, false);
+
+        let mut is_refused = false;
+        let mut has_failed = false;
         for (log, answer) in self.commands.keys().zip(join_all(answers).await) {
             match answer.as_deref() {
                 Ok(b"+HELD\r\n") => {}
                 Ok(b"+REFUSED\r\n") => is_refused = true,
                 Ok(_) => has_failed = true,
-                Err(_) if is_injected(Bug::CommitBeforeAllPrepared) => {}
-                Err(_) => {
+                Err(_timed_out) => {
+                    inject!(CommitBeforeAllPrepared => continue);
                     mark_unresponsive(node, *log);
                     has_failed = true;
                 }
             }
         }
-        if is_refused || has_failed { Err(!has_failed) } else { Ok(()) }
+
+        if has_failed {
+            Prepared::Failed
+        } else if is_refused {
+            Prepared::Refused
+        } else {
+            Prepared::Everywhere
+        }
     }
 
     /// Releases the locks of a transaction that can never commit.
     fn abort(&self) {
+        debug_assert!(self.waiting.is_empty(), "no caller waits for the replies of an aborted transaction");
         for log in self.commands.keys() {
-            spawn_local(finish_participant(&self.node.shards.opened()[*log], self.tid, 1, Vec::new()));
+            let replica = &self.node.shards.opened()[*log];
+            spawn_local(finish_participant(replica, self.tid, FINAL_TIME_MS, Vec::new()));
         }
     }
 
     /// Writes the commit record, and then has the logs run their commands.
     async fn commit(mut self, pipelines: Vec<Pipeline>) {
-        let (node, replicas) = (self.node.clone(), self.node.shards.opened());
-        let mut clients = BTreeMap::<usize, WaitingClients>::new();
-        for part in pipelines.iter().flat_map(|pipeline| &pipeline.parts) {
-            clients.entry(part.log).or_default().push_back((part.client.clone(), part.count));
-        }
-        for (log, clients) in clients {
-            replicas[log].await_prepared(self.tid, self.commands[&log].clone(), clients);
-        }
-        let time_ms = self.commands.keys().map(|log| replicas[*log].with_keyspace(Keyspace::time_ms)).max();
-        let numbers = time_ms.into_iter().chain(self.commands.keys().map(|log| *log as u64));
-        let (tid, numbers) = (self.tid.to_bytes(), Vec::from_iter(numbers.map(|number| number.to_string())));
-        acknowledge_finished(&node);
-        let line =
-            Vec::from_iter([&b"\0order"[..], &tid].into_iter().chain(numbers.iter().map(String::as_bytes)));
-        let answer = node.replica.write_internal(&line).await;
+        let node = self.node.clone();
+        // Once the commit record exists, an entry of any node may run the commands.
+        self.register_clients(&pipelines);
+
+        let answer = self.write_commit_record().await;
+        let is_committed = answer == b"+DONE\r\n";
         let is_unknown = answer.starts_with(b"-UNKNOWN");
-        if answer != b"+DONE\r\n" && !is_unknown {
-            self.commands.keys().for_each(|log| replicas[*log].forget_prepared(self.tid));
+        if !is_committed && !is_unknown {
+            for log in self.commands.keys() {
+                node.shards.opened()[*log].forget_prepared(self.tid);
+            }
             return self.abort();
         }
+
+        // The commands may run, so their callers must not execute them in another way.
         self.waiting = pipelines.into_iter().map(|pipeline| pipeline.is_done).collect();
-        if !is_unknown {
+        if is_committed {
             return self.run();
         }
+
         self.finish_replies();
         // Only log 0 may decide the outcome (R25).
         spawn_local(async move {
@@ -263,23 +303,56 @@ impl Transaction {
         });
     }
 
+    /// Tells each local replica which clients get the replies of its prepared commands.
+    fn register_clients(&self, pipelines: &[Pipeline]) {
+        let mut by_log = BTreeMap::<usize, WaitingClients>::new();
+        for part in pipelines.iter().flat_map(|pipeline| &pipeline.parts) {
+            by_log.entry(part.log).or_default().push_back((part.client.clone(), part.count));
+        }
+        debug_assert!(by_log.keys().eq(self.commands.keys()), "each prepared log has clients, and no other");
+
+        for (log, clients) in by_log {
+            self.node.shards.opened()[log].await_prepared(self.tid, self.commands[&log].clone(), clients);
+        }
+    }
+
+    /// Sends the commit record to log 0, behind the acknowledgements that can share its entry.
+    fn write_commit_record(&self) -> impl Future<Output = Vec<u8>> + use<> {
+        let replicas = self.node.shards.opened();
+        let time_ms = self.commands.keys().map(|log| replicas[*log].with_keyspace(Keyspace::time_ms)).max();
+        let logs = self.commands.keys().map(|log| *log as u64);
+        let numbers: Vec<String> = time_ms.into_iter().chain(logs).map(|number| number.to_string()).collect();
+        let tid = self.tid.to_bytes();
+        let line: Vec<&[u8]> =
+            [&b"\0order"[..], &tid].into_iter().chain(numbers.iter().map(String::as_bytes)).collect();
+
+        acknowledge_finished(&self.node);
+        self.node.replica.write_internal(&line)
+    }
+
     /// Has the other logs run the commands of a committed transaction. The next transaction can share their
     /// entries.
     fn run(mut self) {
-        let (node, tid) = (self.node.clone(), self.tid);
-        let (logs, runs): (Vec<_>, Vec<_>) = node.replica.with_keyspace(|k| {
+        let node = self.node.clone();
+        let tid = self.tid;
+
+        // The commit record lists, for each log, the earlier transactions that it must run first (R130).
+        let (logs, schedules): (Vec<_>, Vec<_>) = node.replica.with_keyspace(|k| {
             let (time_ms, parts) = k.commit_record(tid).unwrap_or_default();
             parts.into_iter().map(|(log, steps)| (log as usize, (time_ms, steps.to_vec()))).unzip()
         });
-        let run = |(log, (time_ms, steps)): (&usize, _)| {
+        let run_in = |(log, (time_ms, steps)): (&usize, _)| {
             finish_participant(&node.shards.opened()[*log], tid, time_ms, steps)
         };
-        let mut runs = join_all(logs.iter().zip(runs).map(run));
+        let mut runs = join_all(logs.iter().zip(schedules).map(run_in));
+
         spawn_local(async move {
             let time_left =
                 node.config.write_timeout().saturating_sub(self.since.elapsed()).max(patience(&node));
             let is_late = timeout(time_left, &mut runs).await.is_err();
             self.finish_replies();
+
+            // The clients wait no longer, but the commit record must stay until every log has run it.
             if is_late {
                 runs.await;
             }
@@ -290,7 +363,11 @@ impl Transaction {
 
     /// Replies `UNKNOWN` to the commands whose replies are late or lost, and lets the pipelines return.
     fn finish_replies(&mut self) {
-        self.commands.keys().for_each(|log| self.node.shards.opened()[*log].fail_prepared(self.tid));
-        self.waiting.drain(..).for_each(|is_done| _ = is_done.send(()));
+        for log in self.commands.keys() {
+            self.node.shards.opened()[*log].fail_prepared(self.tid);
+        }
+        for is_done in self.waiting.drain(..) {
+            let _caller_is_gone = is_done.send(());
+        }
     }
 }

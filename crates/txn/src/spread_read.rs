@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use futures_util::future::{try_join, try_join_all};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::{CommandError, Element, KeyVersion, Keyspace};
 
 use crate::read::{Attempted, ReadKey, is_compound, read_barrier, runs_without_locks};
@@ -34,49 +34,61 @@ pub(crate) async fn attempt(request: &Rc<Request>, keys: &[ReadKey]) -> Result<A
 }
 
 async fn read_and_confirm(request: &Rc<Request>, keys: &[ReadKey]) -> Result<Attempted, TxnError> {
-    let (node, slot_map) = (&request.node, request.node.shards.slot_map());
+    let node = &request.node;
+    let slot_map = node.shards.slot_map();
     let mut by_shard = BTreeMap::<usize, Vec<ReadKey>>::new();
-    keys.iter().for_each(|key| by_shard.entry(slot_map.shard_of(&key.1)).or_default().push(key.clone()));
+    for read_key @ (_, key) in keys {
+        by_shard.entry(slot_map.shard_of(key)).or_default().push(read_key.clone());
+    }
+
     // Shard 0 has all scripts.
     let has_compound = request.elements().any(|element| is_compound(&element));
-    let base = by_shard.keys().copied().next().filter(|_| !has_compound).unwrap_or(0);
+    let base = if has_compound { 0 } else { by_shard.keys().copied().next().unwrap_or(0) };
     let (mut versions, remote_reads) = take_versions(request, &by_shard, base).await?;
+    debug_assert!(
+        by_shard.keys().all(|shard| versions.contains_key(shard)),
+        "every shard that is read confirms its keys"
+    );
     add_watches(request, &mut versions);
 
-    let time = |shard: &usize| remote_reads.with(node, *shard, Keyspace::time_ms);
-    let time_ms = by_shard.keys().map(time).fold(node.now_ms(), u64::max);
+    // No shard may have seen a later time, at which it has reported a key as expired.
+    let time_of = |shard: &usize| remote_reads.with(node, *shard, Keyspace::time_ms);
+    let time_ms = by_shard.keys().map(time_of).fold(node.now_ms(), u64::max);
     if !request.elements().filter(is_compound).all(|element| runs_without_locks(node, base, &element)) {
         return Ok(Attempted::NeedsLocks);
     }
+
     let keys = keys.iter().map(|(_, key)| key.clone()).collect();
     let input = RunInput { keys, all: None, base, time_ms, seed: node.random(), remote_reads };
     let (replies, ran, _) = request.run_to_end(input, by_shard.into_keys().collect(), Request::run).await?;
     if !ran.is_complete() || !ran.steps.is_empty() {
         request.client.postpone();
-        return Ok(if ran.missing.is_empty() {
-            Attempted::NeedsLocks
-        } else {
-            Attempted::Lacks(ran.missing)
-        });
+        return Ok(Attempted::after_unusable_run(ran.missing));
     }
 
-    let is_confirmed =
-        confirm(request, versions, time_ms).await.inspect_err(|_| request.client.postpone())?;
-    if !is_confirmed || ran.blocked.is_some() {
-        request.client.postpone();
-        return Ok(ran.blocked.filter(|_| is_confirmed).map_or(Attempted::Changed, Attempted::Blocks));
-    }
-    request.deliver_any_size(replies).await;
-    Ok(Attempted::Replied)
+    let without_reply = match (confirm(request, versions, time_ms).await, ran.blocked) {
+        (Ok(true), None) => {
+            request.deliver_any_size(replies).await;
+            return Ok(Attempted::Replied);
+        }
+        (Ok(true), Some(waits)) => Ok(Attempted::Blocks(waits)),
+        (Ok(false), _) => Ok(Attempted::Changed),
+        (Err(error), _) => Err(error),
+    };
+    // Pushes that were held back behind a discarded reply must precede the next reply (R42).
+    request.client.postpone();
+    without_reply
 }
 
-/// Step 1. Everything is read behind a read index, so that the users and the scripts of `base` are current.
+/// Takes the version of each key, and fetches the small values of the non-hosted shards. Everything is read
+/// behind a read index, so that the users and the scripts of `base` are current.
 async fn take_versions(
     request: &Request,
     by_shard: &BTreeMap<usize, Vec<ReadKey>>,
     base: usize,
 ) -> Result<(Versions, RemoteReads), TxnError> {
-    let (node, replicas) = (&request.node, request.node.shards.opened());
+    let node = &request.node;
+    let replicas = node.shards.opened();
     let (remote, hosted): (BTreeSet<usize>, BTreeSet<usize>) =
         by_shard.keys().chain([&base]).partition(|shard| replicas[**shard].is_non_hosting());
     let places =
@@ -90,7 +102,8 @@ async fn take_versions(
     let both = try_join(try_join_all(remote.iter().map(fetch)), read_barrier(node, hosted.iter().copied()));
     let (fetched, ()) = request.with_timeout(both).await.flatten().map_err(TxnError::Failed)?;
 
-    let (mut versions, mut reads) = (Versions::new(), RemoteReads::default());
+    let mut versions = Versions::new();
+    let mut reads = RemoteReads::default();
     for (shard, (read, of_shard)) in remote.into_iter().zip(fetched) {
         let (snapshot, large) = read.ok_or(TxnError::Failed(TOO_LARGE))?;
         reads.add_part(node, shard, snapshot).await?;
@@ -103,23 +116,30 @@ async fn take_versions(
     Ok((versions, reads))
 }
 
-/// A watched key must be unchanged since WATCH, too.
+/// Adds the versions of the watched keys, which must be unchanged since WATCH.
 fn add_watches(request: &Request, versions: &mut Versions) {
     for element in request.elements() {
         let Element::Transaction { watches, .. } = element else { continue };
         for watch in watches {
-            let (version, existed) = (watch.as_of_version, watch.existed);
-            let of_watch = KeyVersion { db: watch.db, key: watch.key.to_vec(), version, existed };
+            let of_watch = KeyVersion {
+                db: watch.db,
+                key: watch.key.to_vec(),
+                version: watch.as_of_version,
+                existed: watch.existed,
+            };
             versions.entry(request.node.shards.of(watch.key)).or_default().push(of_watch);
         }
     }
 }
 
-/// Step 3.
+/// Whether every shard confirms, behind a read index, that its keys are unlocked and have these versions.
 async fn confirm(request: &Request, versions: Versions, time_ms: u64) -> Result<bool, TxnError> {
     let replicas = request.node.shards.opened();
-    let is_checked =
-        |shard: &usize| !(is_injected(Bug::RemoteReadUnchecked) && replicas[*shard].is_non_hosting());
+    let is_checked = |shard: &usize| {
+        inject!(RemoteReadUnchecked => return !replicas[*shard].is_non_hosting());
+        true
+    };
+
     let each = versions.into_iter().filter(|(shard, _)| is_checked(shard));
     let each = each.map(|(shard, versions)| replicas[shard].are_current(versions, time_ms));
     let confirmed = request.with_timeout(try_join_all(each)).await.flatten().map_err(TxnError::Failed)?;

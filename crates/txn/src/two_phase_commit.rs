@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::clock;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::batch::Watch;
 use quorate_keyspace::{CommandError, Keyspace, TxnId};
 use quorate_replica::{Failure, Replica};
@@ -26,6 +26,11 @@ use crate::read::read_barrier;
 
 /// Pause before resending a command that must be applied.
 const RESEND_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time in a release after which the transaction retries. The shard reserves the keys for it (R33).
+const RETRY_TIME_MS: u64 = 0;
+/// The lowest time in a release that no retry follows.
+pub(crate) const FINAL_TIME_MS: u64 = 1;
 
 /// The locks to acquire in one shard. An empty request locks only the state that all shards share.
 #[derive(Default)]
@@ -90,36 +95,32 @@ impl Attempt {
     /// The prepare phase: acquires more locks, in all shards concurrently. Unless one was chosen, the lowest
     /// shard of the first call becomes the coordinator shard.
     pub async fn prepare(&mut self, wanted: &BTreeMap<usize, LockRequest<'_>>) -> Result<(), TxnError> {
-        let Some(first) = wanted.keys().next() else { return Ok(()) };
-        let (coordinator, age) =
-            (self.coordinator.get_or_insert(*first).to_string(), self.age_ms.to_string());
+        let Some(lowest) = wanted.keys().next() else { return Ok(()) };
+        let coordinator = *self.coordinator.get_or_insert(*lowest);
+
+        // The shards are recorded before anything is sent, so that `release` covers a lock that is granted
+        // after an error, or after this future is dropped.
         self.shards.extend(wanted.keys());
-        let (tid, mut answers) = (self.tid.to_bytes(), Vec::new());
-        for (shard, LockRequest { watches, keys, whole_shard, slots }) in wanted {
+        debug_assert!(self.shards.contains(&coordinator), "the first prepare locks the coordinator shard");
+
+        let header = PrepareHeader {
+            tid: self.tid.to_bytes(),
+            coordinator: coordinator.to_string(),
+            age_ms: self.age_ms.to_string(),
+        };
+        let mut answers = Vec::new();
+        for (shard, request) in wanted {
             let replica = &self.node.shards.opened()[*shard];
-            let mut line: Vec<&[u8]> = vec![b"\0hold", &tid, coordinator.as_bytes(), age.as_bytes(), b"0"];
-            if *whole_shard {
-                answers.push(replica.write_internal(&line));
+            if request.whole_shard {
+                answers.push(replica.write_internal(&header.line(b"\0hold", b"0")));
             }
-            let numbers = |watch: &&Watch<'_>| {
-                [watch.db as u64, watch.as_of_version, watch.existed.into()].map(|n| n.to_string())
-            };
-            let (count, numbers) =
-                (watches.len().to_string(), watches.iter().map(numbers).collect::<Vec<_>>());
-            line[4] = count.as_bytes();
-            for (watch, [db, version, existed]) in watches.iter().zip(&numbers) {
-                line.extend([db.as_bytes(), watch.key, version.as_bytes(), existed.as_bytes()]);
+            // Only a command that names the watched keys validates them, even under a lock on the shard.
+            if !request.whole_shard || request.names_keys() {
+                header.with_line_for(request, |line| answers.push(replica.write_internal(line)));
             }
-            line.extend(keys);
-            match watches.is_empty() && keys.is_empty() {
-                true if *whole_shard => continue,
-                true => line[0] = b"\0join",
-                false => {}
-            }
-            let bounds = slots.as_ref().map(|slots| [slots.start.to_string(), slots.end.to_string()]);
-            line.extend(bounds.iter().flatten().map(String::as_bytes));
-            answers.push(replica.write_internal(&line));
         }
+
+        // A refusal does not end the loop: a later answer may show that no retry is useful.
         let mut outcome = Ok(());
         for answer in answers {
             match &answer.await[..] {
@@ -143,16 +144,15 @@ impl Attempt {
     /// If this node stalled between two grants, other nodes may have presumed it dead and resolved the first
     /// lock.
     pub(crate) async fn confirm_locks(&self) -> Result<(), TxnError> {
-        let Some(coordinator) = self.coordinator.filter(|_| !is_injected(Bug::LockAssumedAfterPause)) else {
-            return Ok(());
-        };
+        let Some(coordinator) = self.coordinator else { return Ok(()) };
+        inject!(LockAssumedAfterPause => return Ok(()));
+
+        // Without the barrier, this node could still see a lock that has been resolved.
         read_barrier(&self.node, [coordinator]).await.map_err(TxnError::Failed)?;
-        self.node.shards.opened()[coordinator]
-            .is_held_by(vec![self.tid])
-            .await
-            .map_err(TxnError::Failed)?
-            .then_some(())
-            .ok_or(CONFLICT)
+
+        let replica = &self.node.shards.opened()[coordinator];
+        let is_held = replica.is_held_by(vec![self.tid]).await.map_err(TxnError::Failed)?;
+        if is_held { Ok(()) } else { Err(CONFLICT) }
     }
 
     /// The latest log time among the locked shards.
@@ -168,19 +168,22 @@ impl Attempt {
         time_ms: u64,
         mut writes: WritesByShard,
     ) -> Result<JoinHandle<()>, TxnError> {
-        let (node, tid, coordinator) =
-            (self.node.clone(), self.tid, self.coordinator.expect("the transaction has locked a shard"));
-        self.shards.iter().for_each(|shard| _ = writes.entry(*shard).or_default());
+        let node = self.node.clone();
+        let tid = self.tid;
+        let coordinator = self.coordinator.expect("the transaction has locked a shard");
+        debug_assert!(self.shards.contains(&coordinator), "an attempt commits at most once");
+
+        // A participant without writes is listed too, because its commit releases its locks.
+        for shard in &self.shards {
+            writes.entry(*shard).or_default();
+        }
         let answer = {
-            let (id, time, own) =
-                (tid.to_bytes(), time_ms.to_string(), writes.remove(&coordinator).unwrap_or_default());
-            let numbers: Vec<String> = writes.keys().map(usize::to_string).collect();
-            let mut line: Vec<&[u8]> = vec![b"\0verdict", &id, time.as_bytes(), &own];
-            line.extend(
-                numbers.iter().zip(writes.values()).flat_map(|(number, writes)| [number.as_bytes(), writes]),
-            );
-            node.shards.opened()[coordinator].write_internal(&line)
+            let own_writes = writes.remove(&coordinator).unwrap_or_default();
+            write_commit_record(&node.shards.opened()[coordinator], tid, time_ms, &own_writes, &writes)
         };
+
+        // Wherever the commit record may exist, `shards` is cleared. Otherwise `release` would unlock the
+        // participants without their writes.
         match &answer.await[..] {
             b"+DONE\r\n" => {
                 self.shards.clear();
@@ -208,11 +211,71 @@ impl Attempt {
     /// A transaction that will retry keeps its priority over younger ones for these keys (R33). Otherwise the
     /// release carries its time, so that keys that it saw as expired stay expired (R30).
     pub fn release<T>(self, outcome: &Result<T, TxnError>) {
-        let time_ms = if let Err(TxnError::Retry(_)) = outcome { 0 } else { self.time_ms().max(1) };
+        let will_retry = matches!(outcome, Err(TxnError::Retry(_)));
+        let time_ms = if will_retry { RETRY_TIME_MS } else { self.time_ms().max(FINAL_TIME_MS) };
+
         for shard in self.shards {
             spawn_local(finish_participant(&self.node.shards.opened()[shard], self.tid, time_ms, Vec::new()));
         }
     }
+}
+
+impl LockRequest<'_> {
+    fn names_keys(&self) -> bool {
+        !self.watches.is_empty() || !self.keys.is_empty()
+    }
+}
+
+/// The encoded arguments that all prepare commands of an attempt start with.
+struct PrepareHeader {
+    tid: [u8; 24],
+    coordinator: String,
+    age_ms: String,
+}
+
+impl PrepareHeader {
+    /// The start of a prepare command.
+    fn line<'a>(&'a self, name: &'a [u8], watch_count: &'a [u8]) -> Vec<&'a [u8]> {
+        vec![name, &self.tid, self.coordinator.as_bytes(), self.age_ms.as_bytes(), watch_count]
+    }
+
+    /// Calls `send` with the command for the watches, keys and slots of `request`.
+    fn with_line_for(&self, request: &LockRequest<'_>, send: impl FnOnce(&[&[u8]])) {
+        let encode = |watch: &&Watch<'_>| {
+            [watch.db as u64, watch.as_of_version, watch.existed.into()].map(|number| number.to_string())
+        };
+        let watch_count = request.watches.len().to_string();
+        let watch_numbers: Vec<_> = request.watches.iter().map(encode).collect();
+        let slot_bounds = request.slots.as_ref().map(|slots| [slots.start, slots.end].map(|n| n.to_string()));
+
+        // A `\0hold` without keys would lock the whole shard.
+        let name = if request.names_keys() { b"\0hold" } else { b"\0join" };
+        let mut line = self.line(name, watch_count.as_bytes());
+        for (watch, [db, version, existed]) in request.watches.iter().zip(&watch_numbers) {
+            line.extend([db.as_bytes(), watch.key, version.as_bytes(), existed.as_bytes()]);
+        }
+        line.extend(&request.keys);
+        line.extend(slot_bounds.iter().flatten().map(String::as_bytes));
+        send(&line);
+    }
+}
+
+/// Sends the commit record, with the writes of the coordinator shard and those of the other participants. It
+/// is not resent: the caller must handle an unknown outcome.
+fn write_commit_record(
+    coordinator: &Replica,
+    tid: TxnId,
+    time_ms: u64,
+    own_writes: &[u8],
+    others: &WritesByShard,
+) -> impl Future<Output = Vec<u8>> + use<> {
+    let id = tid.to_bytes();
+    let time = time_ms.to_string();
+    let shards: Vec<String> = others.keys().map(usize::to_string).collect();
+
+    let mut line: Vec<&[u8]> = vec![b"\0verdict", &id, time.as_bytes(), own_writes];
+    line.extend(shards.iter().zip(others.values()).flat_map(|(shard, writes)| [shard.as_bytes(), writes]));
+    coordinator.write_internal(&line)
 }
 
 /// Converts a shard's RESP error reply.
@@ -228,12 +291,14 @@ fn write_until_applied(
     tid: TxnId,
     words: Vec<Vec<u8>>,
 ) -> impl Future<Output = Vec<u8>> + use<> {
-    let (replica, id) = (replica.clone(), tid.to_bytes());
+    let replica = replica.clone();
+    let id = tid.to_bytes();
     let send = move || {
-        replica.write_internal(
-            &[name, &id].into_iter().chain(words.iter().map(Vec::as_slice)).collect::<Vec<_>>(),
-        )
+        let line: Vec<&[u8]> = [name, &id].into_iter().chain(words.iter().map(Vec::as_slice)).collect();
+        replica.write_internal(&line)
     };
+
+    // Outside the future, so that the command precedes whatever the caller sends next.
     let first = send();
     async move {
         let mut answer = first.await;
@@ -270,10 +335,19 @@ pub(crate) fn acknowledge(
     )
 }
 
+/// Lets the coordinator shard drop a commit record: `participants` have committed, and the gateway node knows
+/// the outcome (R27).
+pub(crate) fn acknowledge_all(coordinator: &Replica, tid: TxnId, participants: &[usize]) {
+    let of_participants = acknowledge(coordinator, tid, participants);
+    let of_gateway = acknowledge(coordinator, tid, &[]);
+    spawn_local(join_all([of_participants, of_gateway]));
+}
+
 /// Aborts a transaction at its coordinator shard, unless it has committed. Returns true if it is aborted and
 /// can never commit.
 pub(crate) async fn abort_unless_committed(coordinator: &Replica, tid: TxnId) -> bool {
-    write_until_applied(coordinator, b"\0void", tid, Vec::new()).await != b"+DONE\r\n"
+    let outcome = write_until_applied(coordinator, b"\0void", tid, Vec::new()).await;
+    outcome != b"+DONE\r\n"
 }
 
 /// Commits at the other participants, then lets the coordinator shard drop the commit record.
@@ -284,15 +358,16 @@ fn finish_all(
     time_ms: u64,
     writes: WritesByShard,
 ) -> JoinHandle<()> {
+    debug_assert!(!writes.contains_key(&coordinator), "the commit record applies the coordinator's writes");
     let others: Vec<usize> = writes.keys().copied().collect();
-    let commits = join_all(
-        writes
-            .into_iter()
-            .map(|(shard, writes)| finish_participant(&node.shards.opened()[shard], tid, time_ms, writes)),
-    );
+    let commit_at = |(shard, writes): (usize, Vec<u8>)| {
+        finish_participant(&node.shards.opened()[shard], tid, time_ms, writes)
+    };
+    let commits = join_all(writes.into_iter().map(commit_at));
+
     spawn_local(async move {
+        // Until a participant has applied its writes, lock resolution needs them from the commit record.
         commits.await;
-        let coordinator = &node.shards.opened()[coordinator];
-        spawn_local(join_all([acknowledge(coordinator, tid, &others), acknowledge(coordinator, tid, &[])]));
+        acknowledge_all(&node.shards.opened()[coordinator], tid, &others);
     })
 }
