@@ -2,7 +2,7 @@
 //! checked again when it is released (R29).
 
 use quorate_data::value::Value;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use super::shared_locks::PreparedCommands;
 use super::txn_locks::{LockScope, TxnId};
@@ -10,6 +10,11 @@ use crate::state::keyspace::Keyspace;
 use crate::state::observers::psync_journal::JournalEvent;
 use crate::state::storage::changes::Effect;
 use crate::state::storage::database::Database;
+
+/// The digest tells the events of `Effect::TxnLock` apart by these numbers.
+const GRANTED: usize = 0;
+const REFUSED: usize = 1;
+const DECIDED: usize = 2;
 
 /// The participant shards of a transaction, each with its encoded writes.
 pub type ParticipantWrites<'a> = Vec<(u64, &'a [u8])>;
@@ -50,13 +55,9 @@ impl Keyspace {
     /// node's next batch shows that the earlier start is over (R27).
     #[must_use]
     pub fn has_txns_before(&self, node: u64, start: u64) -> bool {
-        let before = TxnId { node, start: 0, n: 0 }..TxnId { node, start, n: 0 };
-        self.txn_locks.by_tid.range(before.clone()).next().is_some()
-            || self
-                .txn_locks
-                .commit_records
-                .range(before)
-                .any(|(_, commit_record)| !commit_record.is_confirmed)
+        let earlier = TxnId { node, start: 0, n: 0 }..TxnId { node, start, n: 0 };
+        let has_lock = self.txn_locks.by_tid.range(earlier.clone()).next().is_some();
+        has_lock || self.txn_locks.commit_records.range(earlier).any(|(_, record)| !record.is_confirmed)
     }
 
     /// A counter that increases with every lock release, so that callers know when to retry a locked key. It
@@ -116,29 +117,32 @@ impl Keyspace {
         let now_ms = self.time_ms();
         self.txn_locks.expire_reservations(now_ms);
         if !self.txn_locks.acquire(tid, coordinator_and_age, scope.clone(), now_ms) {
-            self.record_effect(Effect::TxnLock, 1, tid.n);
+            self.record_effect(Effect::TxnLock, REFUSED, tid.n);
             return false;
         }
-        self.record_change(Effect::TxnLock, 0, tid.n);
+
+        self.record_change(Effect::TxnLock, GRANTED, tid.n);
         if let Some(journal) = self.journal() {
             journal.event(JournalEvent::Locked(tid));
         }
         // The rest of the current entry must check for lock conflicts.
         self.blocked.force_recheck();
-        let hide = if is_injected(Bug::LockedKeyExpires) {
-            Database::resume_expiry
-        } else {
-            Database::suspend_expiry
-        };
-        self.for_locked_keys(&scope, hide);
+        self.suspend_expiry_of(&scope);
         true
+    }
+
+    /// Keeps locked keys from expiring. Otherwise the transaction would commit writes that were computed from
+    /// a value that is gone (R29).
+    fn suspend_expiry_of(&mut self, scope: &LockScope) {
+        inject!(LockedKeyExpires => return self.for_locked_keys(scope, Database::resume_expiry));
+        self.for_locked_keys(scope, Database::suspend_expiry);
     }
 
     /// Acquires a shared lock for a transaction. Returns false if it is refused.
     pub(crate) fn acquire_shared_lock(&mut self, tid: TxnId, prepared: PreparedCommands) -> bool {
         let is_granted = self.txn_locks.acquire_shared(tid, prepared, self.meta.time_ms);
         if is_granted {
-            self.record_change(Effect::TxnLock, 0, tid.n);
+            self.record_change(Effect::TxnLock, GRANTED, tid.n);
             self.blocked.force_recheck();
         }
         is_granted
@@ -168,29 +172,46 @@ impl Keyspace {
         let was_suspended = self.timers_suspended();
         let Some(lock) = self.txn_locks.release(tid, self.time_ms()) else { return false };
         self.record_change(Effect::TxnUnlock, 0, tid.n);
+
+        // Expiry, blocked clients and timers have skipped the keys, and nothing else would check them (R29).
         self.for_locked_keys(&lock.scope, Database::resume_expiry);
         self.expire_members();
-        if !self.blocked.is_empty() {
-            for key in &lock.scope.keys {
-                (0..self.databases()).for_each(|db| self.blocked.signal(db, key, false));
-            }
-        }
+        self.signal_clients_blocked_on(&lock.scope);
         if lock.scope.whole || lock.scope.slots.is_some() {
             self.timers.resume(self.time_ms());
         }
         if was_suspended && !self.timers_suspended() {
             self.resume_timers();
         }
+        self.signal_skipped_clients();
+        true
+    }
+
+    /// Has the clients that are blocked on the named keys of `scope` checked again, in all databases.
+    fn signal_clients_blocked_on(&mut self, scope: &LockScope) {
+        if self.blocked.is_empty() {
+            return;
+        }
+        for key in &scope.keys {
+            for db in 0..self.databases() {
+                self.blocked.signal(db, key, false);
+            }
+        }
+    }
+
+    /// Has the blocked clients checked again that any lock has kept from being served.
+    fn signal_skipped_clients(&mut self) {
         for number in std::mem::take(&mut self.txn_locks.skipped_clients) {
             let Some(client) = self.blocked.get(number) else { continue };
-            client.keys().iter().for_each(|key| self.blocked.signal(client.db, key, false));
+            for key in client.keys().iter() {
+                self.blocked.signal(client.db, key, false);
+            }
         }
-        true
     }
 
     /// Records in the digest that the outcome of a transaction has changed.
     pub(crate) fn record_txn_outcome(&mut self, tid: TxnId) {
-        self.record_change(Effect::TxnLock, 2, tid.n);
+        self.record_change(Effect::TxnLock, DECIDED, tid.n);
     }
 
     /// Releases the locks of an attempt that did not commit. The keys are reserved, so that its retry comes
@@ -199,11 +220,8 @@ impl Keyspace {
         let lock = self.txn_locks.by_tid.get(&tid).cloned();
         self.release_locks(tid);
         if let Some(lock) = lock {
-            self.txn_locks.reserve(
-                (lock.first_attempt_ms, tid.node, tid.start),
-                lock.scope,
-                self.meta.time_ms,
-            );
+            let owner = (lock.first_attempt_ms, tid.node, tid.start);
+            self.txn_locks.reserve(owner, lock.scope, self.meta.time_ms);
         }
     }
 
@@ -212,17 +230,24 @@ impl Keyspace {
         let locked = self.txn_locks.by_tid.values().flat_map(|lock| &lock.scope.keys);
         let locked: Vec<_> = locked.map(|key| (self.hash(key), key.clone())).collect();
         for (hash, key) in &locked {
-            self.databases.iter_mut().for_each(|database| database.suspend_expiry(*hash, key));
+            for database in &mut self.databases {
+                database.suspend_expiry(*hash, key);
+            }
         }
     }
 
     /// Whether expiry and timers are suspended, because the whole shard, a slot range or the target key of a
     /// capture is locked, or because the cluster loads its first copy as a region.
     pub(crate) fn timers_suspended(&self) -> bool {
-        self.is_joining()
-            || !self.txn_locks.is_empty()
-                && !is_injected(Bug::LockedKeyExpires)
-                && (self.txn_locks.has_wide_lock() || self.is_capture_locked())
+        self.is_joining() || self.has_lock_that_suspends_timers()
+    }
+
+    fn has_lock_that_suspends_timers(&self) -> bool {
+        if self.txn_locks.is_empty() {
+            return false;
+        }
+        inject!(LockedKeyExpires => return false);
+        self.txn_locks.has_wide_lock() || self.is_capture_locked()
     }
 
     /// Whether the target key of a capture is locked.

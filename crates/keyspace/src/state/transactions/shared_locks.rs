@@ -8,7 +8,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::txn_locks::{LockScope, TxnId, TxnLock, TxnLocks};
@@ -19,7 +19,7 @@ const SLOT_SHIFT: u32 = 48;
 
 /// Stands for a key in a shared lock. Fingerprints sort by slot. A collision only causes a needless conflict.
 pub(crate) fn fingerprint(key: &[u8]) -> u64 {
-    u64::from(slot(key)) << SLOT_SHIFT | xxh3_64(key) >> (u64::BITS - SLOT_SHIFT)
+    (u64::from(slot(key)) << SLOT_SHIFT) | (xxh3_64(key) >> (u64::BITS - SLOT_SHIFT))
 }
 
 /// The commands under one shared lock.
@@ -62,35 +62,51 @@ impl PreparedCommands {
 impl TxnLocks {
     /// The transactions that have a shared lock on a key.
     pub(crate) fn shared_holders(&self, key: &[u8]) -> impl Iterator<Item = TxnId> {
-        let mut known = None;
+        // Computed at most once, and not at all without shared locks.
+        let mut cached = None;
         self.by_tid.iter().filter_map(move |(tid, lock)| {
             let keys = &lock.prepared.as_ref()?.keys;
-            keys.binary_search(known.get_or_insert_with(|| fingerprint(key))).ok().map(|_| *tid)
+            let wanted = cached.get_or_insert_with(|| fingerprint(key));
+            keys.binary_search(wanted).is_ok().then_some(*tid)
         })
     }
 
     /// Whether a key has an exclusive or a shared lock. Commands on it must wait.
     pub(crate) fn is_in_use(&self, key: &[u8]) -> bool {
-        self.is_locked(key)
-            || self.shared_holders(key).next().is_some() && !is_injected(Bug::SharedLockIgnored)
+        self.is_locked(key) || self.has_shared_lock(key)
+    }
+
+    fn has_shared_lock(&self, key: &[u8]) -> bool {
+        let Some(_holder) = self.shared_holders(key).next() else { return false };
+        inject!(SharedLockIgnored => return false);
+        true
     }
 
     /// Grants a shared lock, unless one of the keys has an exclusive lock or is reserved for a command or
     /// transaction that waits (R132).
     pub(crate) fn acquire_shared(&mut self, tid: TxnId, prepared: PreparedCommands, now_ms: u64) -> bool {
         self.expire_reservations(now_ms);
-        let is_locked = self.by_tid.values().any(|lock| prepared.overlaps(&lock.scope));
-        let is_reserved = self.reservations.values().any(|reservation| prepared.overlaps(&reservation.scope));
-        if is_locked && !is_injected(Bug::SharedLockIgnoresExclusive)
-            || is_reserved && !is_injected(Bug::SharedLocksStarveCommands)
-        {
+        if self.has_exclusive_lock_on(&prepared) || self.has_reservation_on(&prepared) {
             return false;
         }
         self.insert_shared(tid, prepared, now_ms)
     }
 
+    fn has_exclusive_lock_on(&self, prepared: &PreparedCommands) -> bool {
+        inject!(SharedLockIgnoresExclusive => return false);
+        self.by_tid.values().any(|lock| prepared.overlaps(&lock.scope))
+    }
+
+    /// Whether a command or transaction waits for one of the keys. Shared locks overlap in time, so it would
+    /// starve if further ones were granted.
+    fn has_reservation_on(&self, prepared: &PreparedCommands) -> bool {
+        inject!(SharedLocksStarveCommands => return false);
+        self.reservations.values().any(|reservation| prepared.overlaps(&reservation.scope))
+    }
+
     /// Adds a shared lock. Its coordinator is log 0.
     pub(crate) fn insert_shared(&mut self, tid: TxnId, prepared: PreparedCommands, since_ms: u64) -> bool {
+        debug_assert!(prepared.keys.is_sorted(), "conflicts are found by binary search");
         let prepared = Some(Arc::new(prepared));
         self.insert_lock(
             tid,

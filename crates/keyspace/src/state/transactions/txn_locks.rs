@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use super::shared_locks::PreparedCommands;
 use crate::state::sharding::slot::slot;
@@ -97,15 +97,21 @@ impl LockScope {
         self.slots.as_ref().is_some_and(|slots| slots.contains(&slot(key)))
     }
 
+    fn is_empty(&self) -> bool {
+        !self.whole && self.keys.is_empty() && self.slots.is_none()
+    }
+
     fn overlaps(&self, other: &Self) -> bool {
-        let has_slots_of = |a: &Self, b: &Self| {
-            a.slots.is_some() && (b.slots.is_some() || b.keys.iter().any(|key| a.has_slot_of(key)))
-        };
-        if self.whole || other.whole || has_slots_of(self, other) || has_slots_of(other, self) {
+        if self.whole || other.whole || self.slots_conflict_with(other) || other.slots_conflict_with(self) {
             return true;
         }
         let (few, many) = if self.keys.len() < other.keys.len() { (self, other) } else { (other, self) };
         few.keys.iter().any(|key| many.keys.contains(key))
+    }
+
+    /// Whether it has a slot range, and `other` has one too or a key within it.
+    fn slots_conflict_with(&self, other: &Self) -> bool {
+        self.slots.is_some() && (other.slots.is_some() || other.keys.iter().any(|key| self.has_slot_of(key)))
     }
 
     fn is_large(&self) -> bool {
@@ -153,15 +159,28 @@ pub(crate) struct CommitRecord {
 }
 
 impl CommitRecord {
+    /// Whether a participant or the gateway node may still ask for the outcome. Without the record, the
+    /// answer would be that the transaction is aborted (R27).
+    fn is_needed(&self) -> bool {
+        inject!(CommitRecordDroppedEarly => return !self.participants.is_empty());
+        !self.participants.is_empty() || !self.is_confirmed
+    }
+
     fn bytes(&self) -> usize {
         RECORD_BYTES + self.participants.values().map(|steps| RECORD_BYTES + steps.len()).sum::<usize>()
     }
 }
 
 /// The owner of a reservation: the time of its first attempt, its gateway node, and that node's start
-/// counter.
+/// counter. It is the same for all attempts of a transaction, and an older owner sorts first.
 pub(crate) type ReservationId = (u64, u64, u64);
 
+/// Whether the owner of a reservation is a single-shard command.
+fn is_of_command((_, node, _): ReservationId) -> bool {
+    node == NO_NODE
+}
+
+/// The end of a reservation that is made or renewed at `now_ms`.
 fn reserved_until((since_ms, ..): ReservationId, now_ms: u64) -> u64 {
     now_ms + (now_ms.saturating_sub(since_ms) / 2).clamp(RESERVATION_MS, RESERVATION_MS_MAX)
 }
@@ -230,8 +249,9 @@ impl TxnLocks {
     }
 
     fn range_holder(&self, key: &[u8]) -> Option<TxnId> {
-        self.range
-            .filter(|tid| self.by_tid[tid].scope.has_slot_of(key) && !is_injected(Bug::MovingRangeIsOpen))
+        let tid = self.range?;
+        inject!(MovingRangeIsOpen => return None);
+        self.by_tid[&tid].scope.has_slot_of(key).then_some(tid)
     }
 
     /// The transaction that has locked a key.
@@ -246,13 +266,19 @@ impl TxnLocks {
 
     /// Whether the byte limit allows more locks (R39).
     pub(crate) fn has_room(&self) -> bool {
-        self.bytes < BYTES_MAX || is_injected(Bug::CommitRecordsUnbounded)
+        inject!(CommitRecordsUnbounded => return true);
+        self.bytes < BYTES_MAX
     }
 
     /// Whether a transaction is aborted or already committed, and so can acquire no more locks (R26).
     pub(crate) fn is_decided(&self, tid: TxnId) -> bool {
-        let is_behind = self.abort_records.get(&tid.node).is_some_and(|abort| (tid.start, tid.n) <= *abort);
-        is_behind && !is_injected(Bug::PrepareAfterAbort) || self.commit_records.contains_key(&tid)
+        self.is_aborted(tid) || self.commit_records.contains_key(&tid)
+    }
+
+    /// Whether the abort record of its gateway node covers a transaction.
+    fn is_aborted(&self, tid: TxnId) -> bool {
+        inject!(PrepareAfterAbort => return false);
+        self.abort_records.get(&tid.node).is_some_and(|abort| (tid.start, tid.n) <= *abort)
     }
 
     /// Records that a transaction without locks here can never acquire any.
@@ -270,59 +296,96 @@ impl TxnLocks {
         now_ms: u64,
     ) -> bool {
         let me = (first_attempt_ms, tid.node, tid.start);
-        let others = |held: &TxnId| *held != tid;
-        let is_taken = |key: &[u8]| {
-            self.by_key.get(key).copied().or_else(|| self.range_holder(key)).as_ref().is_some_and(others)
-                || self.shared_holders(key).next().is_some()
-        };
-        let is_in_the_way = |(holder, lock): (&TxnId, &TxnLock)| others(holder) && lock.overlaps(&scope);
-        let whole = (scope.whole || scope.slots.is_some()) && self.by_tid.iter().any(is_in_the_way);
-        let mut refused = LockScope { whole, ..LockScope::default() };
-        refused.keys.extend(scope.keys.iter().filter(|key| is_taken(key)).cloned());
-        let mut is_free = refused == LockScope::default() && !self.whole.as_ref().is_some_and(others);
-        if is_free && self.reservations.get(&me).is_some_and(|own| own.until_ms == reserved_until(me, now_ms))
-        {
-            // The log time has not advanced since the last attempt, as happens while the leader's clock is
-            // behind it. Attempts then age the reservations instead.
-            for (_, reservation) in self
-                .reservations
-                .range_mut(..me)
-                .filter(|(_, reservation)| reservation.scope.overlaps(&scope))
-            {
-                reservation.until_ms = reservation
-                    .until_ms
-                    .saturating_sub(ATTEMPT_MS.max(reservation.until_ms.saturating_sub(now_ms) / 3));
-            }
-            // Drop them now, or this transaction's own release would renew them.
-            self.expire_reservations(now_ms);
+        let refused = self.locked_by_others(tid, &scope);
+        let is_shard_taken = self.whole.is_some_and(|holder| holder != tid);
+        let is_unlocked = refused.is_empty() && !is_shard_taken;
+        if is_unlocked {
+            self.age_reservations_if_stalled(me, &scope, now_ms);
         }
-        let is_older = |(reservation_id, reservation): (&ReservationId, &Reservation)| {
-            *reservation_id < me && now_ms <= reservation.until_ms && reservation.scope.overlaps(&scope)
-        };
-        is_free &= !self.reservations.iter().any(is_older) || is_injected(Bug::LockGrantedOutOfOrder);
-        if !is_free {
-            let reservation =
-                if refused == LockScope::default() || scope.is_large() { scope } else { refused };
-            self.reserve(me, reservation, now_ms);
+
+        // All locks or none, so that a transaction never waits with a part of them (R32).
+        if !is_unlocked || self.is_reserved_for_older(me, &scope, now_ms) {
+            let reserves_all = refused.is_empty() || scope.is_large();
+            self.reserve(me, if reserves_all { scope } else { refused }, now_ms);
             return false;
         }
+
         self.reservations.remove(&me);
+        let new_lock = TxnLock { coordinator, since_ms: now_ms, first_attempt_ms, ..TxnLock::default() };
+        self.grant(tid, new_lock, scope);
+        true
+    }
+
+    /// The part of `scope` that conflicts with other locks, except for keys under a lock on the whole shard.
+    /// A conflict of a slot range counts as one of the whole shard.
+    fn locked_by_others(&self, tid: TxnId, scope: &LockScope) -> LockScope {
+        let is_wide = scope.whole || scope.slots.is_some();
+        let whole =
+            is_wide && self.by_tid.iter().any(|(holder, lock)| *holder != tid && lock.overlaps(scope));
+
+        let is_taken = |key: &[u8]| {
+            let holder = self.by_key.get(key).copied().or_else(|| self.range_holder(key));
+            holder.is_some_and(|holder| holder != tid) || self.shared_holders(key).next().is_some()
+        };
+        let mut refused = LockScope { whole, ..LockScope::default() };
+        refused.keys.extend(scope.keys.iter().filter(|key| is_taken(key)).cloned());
+        refused
+    }
+
+    /// Shortens the older reservations on `scope`, if the log time has not advanced since the last attempt of
+    /// `me`. That happens while the leader's clock is behind it, and they would not expire meanwhile.
+    fn age_reservations_if_stalled(&mut self, me: ReservationId, scope: &LockScope, now_ms: u64) {
+        let is_stalled =
+            self.reservations.get(&me).is_some_and(|own| own.until_ms == reserved_until(me, now_ms));
+        if !is_stalled {
+            return;
+        }
+
+        for (_, older) in self.reservations.range_mut(..me) {
+            if older.scope.overlaps(scope) {
+                let remaining_ms = older.until_ms.saturating_sub(now_ms);
+                older.until_ms = older.until_ms.saturating_sub(ATTEMPT_MS.max(remaining_ms / 3));
+            }
+        }
+        // Drop them now, or this transaction's own release would renew them.
+        self.expire_reservations(now_ms);
+    }
+
+    /// Whether a part of `scope` is reserved for a transaction or command that is older than `me` (R33).
+    fn is_reserved_for_older(&self, me: ReservationId, scope: &LockScope, now_ms: u64) -> bool {
+        inject!(LockGrantedOutOfOrder => return false);
+        self.reservations.iter().any(|(owner, reservation)| {
+            *owner < me && now_ms <= reservation.until_ms && reservation.scope.overlaps(scope)
+        })
+    }
+
+    /// Adds `scope` to the lock of a transaction, which starts as `new_lock` if it has none.
+    fn grant(&mut self, tid: TxnId, new_lock: TxnLock, scope: LockScope) {
+        debug_assert!(self.whole.is_none_or(|holder| holder == tid), "a locked shard grants no other lock");
+        debug_assert!(
+            !scope.whole || self.by_tid.keys().all(|holder| *holder == tid),
+            "a shard is locked only if no other transaction has a lock in it"
+        );
         let lock = self.by_tid.entry(tid).or_insert_with(|| {
             self.bytes += RECORD_BYTES;
-            TxnLock { coordinator, since_ms: now_ms, first_attempt_ms, ..TxnLock::default() }
+            new_lock
         });
-        self.whole = self.whole.or(scope.whole.then_some(tid));
-        lock.scope.whole |= scope.whole;
+
+        if scope.whole {
+            self.whole = Some(tid);
+            lock.scope.whole = true;
+        }
         if scope.slots.is_some() {
-            (self.range, lock.scope.slots) = (Some(tid), scope.slots);
+            self.range = Some(tid);
+            lock.scope.slots = scope.slots;
         }
         for key in scope.keys {
             if lock.scope.keys.insert(key.clone()) {
                 self.bytes += RECORD_BYTES + key.len();
-                self.by_key.insert(key, tid);
+                let former = self.by_key.insert(key, tid);
+                debug_assert!(former.is_none_or(|holder| holder == tid), "a key has one exclusive holder");
             }
         }
-        true
     }
 
     /// Adds refused keys to a reservation.
@@ -336,19 +399,22 @@ impl TxnLocks {
         reservation.until_ms = reserved_until(reservation_id, now_ms);
         // A slot range is reserved as the whole shard.
         reservation.scope.whole |= refused.whole || refused.slots.is_some();
+
         let mut bytes = reservation.scope.bytes();
         for key in refused.keys {
-            if !reservation.scope.keys.contains(&key) {
-                bytes += RECORD_BYTES + key.len();
-                if bytes > RESERVATION_BYTES_MAX {
-                    // A command does not reserve the whole shard, because any other command would end that
-                    // reservation.
-                    reservation.scope.whole |= reservation_id.1 != NO_NODE;
-                    break;
-                }
-                reservation.scope.keys.insert(key);
+            if reservation.scope.keys.contains(&key) {
+                continue;
             }
+            bytes += RECORD_BYTES + key.len();
+            if bytes > RESERVATION_BYTES_MAX {
+                // A command does not reserve the whole shard, because any other command would end that
+                // reservation.
+                reservation.scope.whole |= !is_of_command(reservation_id);
+                break;
+            }
+            reservation.scope.keys.insert(key);
         }
+
         if self.reservations.len() > RESERVATIONS_MAX {
             self.reservations.pop_last();
         }
@@ -359,12 +425,13 @@ impl TxnLocks {
         if !needed.is_large() {
             needed.keys.retain(|key| self.is_in_use(key));
         }
-        let is_known = |(reservation_id, reservation): (&ReservationId, &Reservation)| {
-            reservation_id.1 == NO_NODE
-                && needed.whole <= reservation.scope.whole
+
+        let covers_needed = |(owner, reservation): (&ReservationId, &Reservation)| {
+            is_of_command(*owner)
+                && (reservation.scope.whole || !needed.whole)
                 && needed.keys.is_subset(&reservation.scope.keys)
         };
-        if needed != LockScope::default() && !self.reservations.iter().any(is_known) {
+        if !needed.is_empty() && !self.reservations.iter().any(covers_needed) {
             self.reserve((now_ms, NO_NODE, 0), needed, now_ms);
         }
     }
@@ -375,8 +442,7 @@ impl TxnLocks {
         let is_for_it = |reservation: &Reservation| {
             reservation.scope.overlaps(scope) && (scope.is_large() || !reservation.scope.is_large())
         };
-        self.reservations
-            .retain(|reservation_id, reservation| reservation_id.1 != NO_NODE || !is_for_it(reservation));
+        self.reservations.retain(|owner, reservation| !is_of_command(*owner) || !is_for_it(reservation));
     }
 
     /// Drops the expired reservations whose keys are not locked.
@@ -384,7 +450,7 @@ impl TxnLocks {
         let mut reservations = std::mem::take(&mut self.reservations);
         let is_locked = |scope: &LockScope| {
             self.is_shard_locked()
-                || scope.whole && !self.is_empty()
+                || (scope.whole && !self.is_empty())
                 || scope.keys.iter().any(|key| self.is_in_use(key))
         };
         reservations.retain(|_, reservation| now_ms <= reservation.until_ms || is_locked(&reservation.scope));
@@ -400,10 +466,12 @@ impl TxnLocks {
         }
         self.whole = self.whole.filter(|holder| *holder != tid);
         self.range = self.range.filter(|holder| *holder != tid);
-        for (reservation_id, reservation) in
-            self.reservations.iter_mut().filter(|(_, reservation)| lock.overlaps(&reservation.scope))
-        {
-            reservation.until_ms = reserved_until(*reservation_id, now_ms);
+
+        // Their owners could not have returned earlier, so their time starts at the release (R33).
+        for (owner, reservation) in &mut self.reservations {
+            if lock.overlaps(&reservation.scope) {
+                reservation.until_ms = reserved_until(*owner, now_ms);
+            }
         }
         self.releases += 1;
         Some(lock)
@@ -421,23 +489,30 @@ impl TxnLocks {
         let Some(commit_record) = self.commit_records.get_mut(&tid) else { return };
         self.bytes -= commit_record.bytes();
         commit_record.is_confirmed |= shards.is_empty();
-        shards.iter().for_each(|shard| drop(commit_record.participants.remove(shard)));
-        let is_over = commit_record.is_confirmed || is_injected(Bug::CommitRecordDroppedEarly);
-        if commit_record.participants.is_empty() && is_over {
-            self.commit_records.remove(&tid);
-        } else {
+        for shard in shards {
+            commit_record.participants.remove(shard);
+        }
+
+        if commit_record.is_needed() {
             self.bytes += commit_record.bytes();
+        } else {
+            self.commit_records.remove(&tid);
         }
     }
 
     /// Called when a gateway node has restarted. Its earlier starts will neither ask for an outcome (R27) nor
     /// use a reservation.
     pub(crate) fn gateway_restarted(&mut self, node: u64, start: u64) {
-        self.reservations.retain(|reservation_id, _| reservation_id.1 != node || reservation_id.2 >= start);
-        let before = TxnId { node, start: 0, n: 0 }..TxnId { node, start, n: 0 };
-        let settled: Vec<TxnId> = self.commit_records.range(before).map(|(tid, _)| *tid).collect();
-        settled.into_iter().for_each(|tid| self.acknowledge(tid, &[]));
-        if self.abort_records.get(&node).is_some_and(|abort| abort.0 < start) {
+        self.reservations.retain(|(_, owner, owner_start), _| *owner != node || *owner_start >= start);
+
+        let earlier = TxnId { node, start: 0, n: 0 }..TxnId { node, start, n: 0 };
+        let committed: Vec<TxnId> = self.commit_records.range(earlier).map(|(tid, _)| *tid).collect();
+        for tid in committed {
+            self.acknowledge(tid, &[]);
+        }
+
+        // The keyspace refuses all locks to earlier starts, so their abort record is redundant.
+        if self.abort_records.get(&node).is_some_and(|(aborted_start, _)| *aborted_start < start) {
             self.abort_records.remove(&node);
         }
     }
@@ -450,14 +525,15 @@ impl TxnLocks {
         is_free && lock.scope.keys.is_empty() && self.by_tid.insert(tid, lock).is_none()
     }
 
-    /// Adds a key to a restored lock.
+    /// Adds a key to a restored lock. Returns false if there is no such lock, or the key is locked already.
     pub(crate) fn restore_key(&mut self, tid: TxnId, key: &[u8]) -> bool {
         let Some(lock) = self.by_tid.get_mut(&tid) else { return false };
         self.bytes += RECORD_BYTES + key.len();
         lock.scope.keys.insert(key.into()) && self.by_key.insert(key.into(), tid).is_none()
     }
 
-    /// Adds a slot range to a restored lock.
+    /// Adds a slot range to a restored lock. Returns false if there is no such lock, or a range is locked
+    /// already.
     pub(crate) fn restore_slots(&mut self, tid: TxnId, slots: Range<u16>) -> bool {
         let Some(lock) = self.by_tid.get_mut(&tid) else { return false };
         lock.scope.slots = Some(slots);
