@@ -22,7 +22,10 @@ impl LogState {
             && self.is_obsolete(oldest, next)
         {
             debug_assert!(
-                self.shards.values().filter_map(|log| log.locations().next()).all(|it| it.lsn >= next.start),
+                self.shards
+                    .values()
+                    .filter_map(|log| log.location(log.first()))
+                    .all(|it| it.lsn >= next.start),
                 "a removed segment has no live entry"
             );
             let path = oldest.path.to_path_buf();
