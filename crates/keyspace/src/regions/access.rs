@@ -7,7 +7,7 @@ use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
 use quorate_data::types::stream::StreamId;
 use quorate_data::value::Value;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_script::Sha;
 
 use crate::command::admission::Route;
@@ -17,7 +17,6 @@ use crate::command::{
 };
 use crate::state::catalog::users::NODE_USER;
 use crate::state::keyspace::Keyspace;
-use crate::state::regions::Regions;
 use crate::state::regions::history::KeyId;
 use crate::state::regions::table::{Destination, Placement, SLOTS, Scope, Service, slot_of};
 
@@ -71,6 +70,7 @@ fn subject<'a>(
         }
         _ => (command, args),
     };
+
     let is_data =
         matches!(command.handler, Handler::Read(_) | Handler::Write(_) | Handler::ReadOrBlock { .. });
     let positions =
@@ -80,19 +80,29 @@ fn subject<'a>(
 
 /// The text before the `*` in each pattern of a SORT.
 fn sort_prefixes<'a>(args: &'a [&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
-    let patterns = args
-        .windows(2)
-        .filter(|pair| pair[0].eq_ignore_ascii_case(b"by") || pair[0].eq_ignore_ascii_case(b"get"));
-    patterns.filter_map(|pair| Some(&pair[1][..pair[1].iter().position(|byte| *byte == b'*')?]))
+    let names_pattern = |word: &[u8]| word.eq_ignore_ascii_case(b"by") || word.eq_ignore_ascii_case(b"get");
+    let patterns = args.array_windows().filter(move |[option, _]| names_pattern(option));
+    patterns.filter_map(|[_, pattern]| Some(&pattern[..pattern.iter().position(|byte| *byte == b'*')?]))
 }
 
 impl Placement {
     /// The regions in which a command may run.
     #[must_use]
     pub fn scope(&self, command: &'static Command, args: &[&[u8]]) -> Scope {
-        let session = args.get(1).filter(|_| command.nested == Nested::Once && self.routes_sessions);
-        let session = session.and_then(|token| parse_i64(token)).map(|token| Scope::of_session(token as u64));
-        self.scope_of_keys(command, args).and(session.unwrap_or(Scope::ANYWHERE))
+        self.scope_of_keys(command, args).and(self.scope_of_session(command, args))
+    }
+
+    /// Of several writers, only one runs the requests of a ONCE session, so that a retry finds the result.
+    fn scope_of_session(&self, command: &Command, args: &[&[u8]]) -> Scope {
+        if command.nested == Nested::Once
+            && self.routes_sessions
+            && let [_, token, ..] = args
+            && let Some(token) = parse_i64(token)
+        {
+            Scope::of_session(token as u64)
+        } else {
+            Scope::ANYWHERE
+        }
     }
 
     fn scope_of_keys(&self, command: &'static Command, args: &[&[u8]]) -> Scope {
@@ -100,14 +110,15 @@ impl Placement {
         if command.has(Props::PRIMARY_REGION) {
             return self.scope_of_primary();
         }
+
         let writes = !command.flags.contains(Flags::READONLY) && command.control != Control::Watch;
         let scope = keys.fold(Scope::ANYWHERE, |scope, key| scope.and(self.scope_of_key(key, writes)));
-        match command.has(Props::KEY_PATTERNS) {
-            true => {
-                sort_prefixes(args).fold(scope, |scope, prefix| scope.and(self.scope_of_key(prefix, false)))
-            }
-            false => scope,
+        if !command.has(Props::KEY_PATTERNS) {
+            return scope;
         }
+
+        // SORT reads keys that it does not name.
+        sort_prefixes(args).fold(scope, |scope, prefix| scope.and(self.scope_of_key(prefix, false)))
     }
 
     /// Whether a command uses something that every region has a copy of: a shared key, the users or the
@@ -128,6 +139,10 @@ impl Placement {
     #[must_use]
     pub fn runs_here(&self, command: &'static Command, args: &[&[u8]]) -> bool {
         self.is_active() && self.destination(self.scope(command, args)) == Destination::Here
+    }
+
+    fn writes_all_keys(&self) -> bool {
+        self.is_active() && self.table.rules.0.iter().all(|(prefix, _)| self.may_write(prefix))
     }
 
     /// The scope of a change of the table, the users or the functions.
@@ -216,39 +231,65 @@ impl Keyspace {
         command: &'static Command,
         args: &[&[u8]],
     ) -> Result<(), CommandError> {
-        let (inner, mut keys) = subject(command, args);
+        let (inner, keys) = subject(command, args);
         if route == Route::Direct && self.has_too_many_effects() && may_write(inner) {
             return Err(TOO_MANY_EFFECTS);
         }
-        let writes_all = || {
-            placement.is_active()
-                && placement.table.rules.0.iter().all(|(prefix, _)| placement.may_write(prefix))
-        };
-        match inner.effects.change {
-            Change::SwapDb => return Err(NO_SWAP),
-            _ if inner.has(Props::CREATES_ANY_KEY) && !writes_all() => return Err(FOREIGN_KEYS),
-            // A node applies the users of its configuration file at its start. Outside of the primary region
-            // the handler skips them.
-            _ if inner.secrets == Secrets::AclRules && user == NODE_USER => return Ok(()),
-            _ if !inner.has(Props::PRIMARY_REGION) && keys.clone().next().is_none() => return Ok(()),
-            _ => {}
+
+        if inner.effects.change == Change::SwapDb {
+            return Err(NO_SWAP);
         }
+        if inner.has(Props::CREATES_ANY_KEY) && !placement.writes_all_keys() {
+            return Err(FOREIGN_KEYS);
+        }
+
+        // A node applies the users of its configuration file at its start. Outside of the primary region
+        // the handler skips them.
+        if inner.secrets == Secrets::AclRules && user == NODE_USER {
+            return Ok(());
+        }
+        let runs_anywhere = !inner.has(Props::PRIMARY_REGION) && keys.clone().next().is_none();
+        if runs_anywhere {
+            return Ok(());
+        }
+
         if let Some(refusal) = placement.refusal(placement.scope(command, args), route) {
             return Err(refusal);
         }
-        let holds_claims = |key: &[u8]| {
-            let mut records = (0..self.databases()).filter_map(|db| self.live(db, self.hash(key), key));
-            records.any(|record| matches!(record.value, Value::Lock(_) | Value::Queue(_)))
-        };
+
+        if self.lacks_home(placement, inner, keys) {
+            return Err(if inner.effects.region == Region::Command { FILTER_HAS_NO_HOME } else { NO_HOME });
+        }
+        Ok(())
+    }
+
+    /// Whether a command would use a shared key for something that needs a single writer.
+    fn lacks_home<'a>(
+        &self,
+        placement: &Placement,
+        command: &Command,
+        mut keys: impl Iterator<Item = &'a [u8]> + Clone,
+    ) -> bool {
         // EXTEND and RELEASE also take the token of a cache lease, which is local.
-        let is_claim = inner.props.contains(Props::LEASE | Props::CHECKS_TOKEN);
-        let lacks_home = inner.is_write()
-            && (is_claim || inner.has(Props::NEEDS_HOME))
-            && keys.any(|key| placement.is_shared(key) && (!is_claim || holds_claims(key)));
-        let shares_claims = inner.has(Props::COPIES_KEY)
-            && matches!(Vec::from_iter(subject(command, args).1)[..], [from, to] if placement.is_shared(to) && holds_claims(from));
-        let error = if inner.effects.region == Region::Command { FILTER_HAS_NO_HOME } else { NO_HOME };
-        if lacks_home || shares_claims { Err(error) } else { Ok(()) }
+        let is_claim = command.props.contains(Props::LEASE | Props::CHECKS_TOKEN);
+        let may_need_home = command.is_write() && (is_claim || command.has(Props::NEEDS_HOME));
+        let needs_home = |key: &[u8]| placement.is_shared(key) && (!is_claim || self.holds_claims(key));
+        if may_need_home && keys.clone().any(needs_home) {
+            return true;
+        }
+
+        // A copy must not bring a lock or a queue to a shared key either.
+        command.has(Props::COPIES_KEY)
+            && match (keys.next(), keys.next(), keys.next()) {
+                (Some(from), Some(to), None) => placement.is_shared(to) && self.holds_claims(from),
+                _ => false,
+            }
+    }
+
+    /// Whether a key is a lock or a queue in any database.
+    fn holds_claims(&self, key: &[u8]) -> bool {
+        let mut records = (0..self.databases()).filter_map(|db| self.live(db, self.hash(key), key));
+        records.any(|record| matches!(record.value, Value::Lock(_) | Value::Queue(_)))
     }
 
     /// Called before a transaction with these command lines and watched keys. Returns an error unless all of
@@ -258,16 +299,19 @@ impl Keyspace {
         lines: impl Iterator<Item = &'a [&'a [u8]]>,
         watched: impl Iterator<Item = &'a [u8]>,
     ) -> Option<CommandError> {
-        let (placement, watched) = (self.placement()?.clone(), Vec::from_iter(watched));
+        let placement = self.placement()?.clone();
+        let watched = Vec::from_iter(watched);
         let commands = lines.filter_map(|args| Some(placement.scope(resolve_any(args)?, args)));
         let scope = commands
             .chain(watched.iter().map(|key| placement.scope_of_key(key, false)))
             .fold(Scope::ANYWHERE, Scope::and);
         self.begin_transaction_in_region(scope, &watched);
+        if scope == Scope::ANYWHERE {
+            return None;
+        }
+
         let refusal = placement.refusal(scope, Route::Transaction);
-        let refusal = refusal
-            .or(self.has_too_many_effects().then_some(TOO_MANY_EFFECTS))
-            .filter(|_| scope != Scope::ANYWHERE)?;
+        let refusal = refusal.or(self.has_too_many_effects().then_some(TOO_MANY_EFFECTS))?;
         Some(CommandError::new(format!("EXECABORT Transaction discarded because of: {}", refusal.text())))
     }
 
@@ -298,17 +342,17 @@ impl Keyspace {
     /// uses a shared key, so only a key that it cannot have is evicted meanwhile (R172).
     #[must_use]
     pub fn may_evict(&self, db: usize, key: &[u8]) -> bool {
-        let is_new = |regions: &Regions| {
-            let oldest = regions.checkpoint.as_ref().unwrap_or(&regions.live);
-            oldest
-                .keys
-                .get(KeyId { hash: self.hash(key), db, key })
-                .is_some_and(|history| history.base.is_none())
-        };
-        self.writes_key(key)
-            && self
-                .regions()
-                .is_none_or(|regions| !regions.is_partitioned() || !self.is_shared(key) || is_new(regions))
+        let Some(regions) = self.regions() else { return true };
+        if !self.writes_key(key) {
+            return false;
+        }
+        if !regions.is_partitioned() || !self.is_shared(key) {
+            return true;
+        }
+
+        // The key must have been missing when the partition began.
+        let oldest = regions.checkpoint.as_ref().unwrap_or(&regions.live);
+        oldest.keys.get(KeyId { hash: self.hash(key), db, key }).is_some_and(|history| history.base.is_none())
     }
 
     /// Whether several active-active regions write a key.
@@ -319,8 +363,8 @@ impl Keyspace {
 
     /// Whether this cluster fires the timers of a key, and appends captured changes to it (R155).
     pub(crate) fn is_home_of(&self, key: &[u8]) -> bool {
+        inject!(JobsRunInEveryRegion => return true);
         self.placement().is_none_or(|placement| placement.is_home(key))
-            || is_injected(Bug::JobsRunInEveryRegion)
     }
 
     /// The lowest ID that this region gives a new entry of a shared stream now. IDs then sort as their
@@ -332,10 +376,13 @@ impl Keyspace {
 
     /// The first fencing token from `least` on that no other region issues.
     pub(crate) fn own_token(&self, least: u64) -> u64 {
+        let Some(placement) = self.placement() else { return least };
+
         let slots = u64::from(SLOTS);
-        self.placement().map_or(least, |placement| {
-            least + (u64::from(slot_of(placement.me)) + slots - least % slots) % slots
-        })
+        let slot = u64::from(slot_of(placement.me));
+        let token = least + (slot + slots - least % slots) % slots;
+        debug_assert_eq!(token % slots, slot, "two regions never issue the same token");
+        token
     }
 
     /// The source of the script that an EVALSHA names, if this region has it. Regions do not share their

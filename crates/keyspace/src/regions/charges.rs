@@ -58,16 +58,19 @@ fn measure(value: &Value) -> (u64, u64) {
 }
 
 impl WriteCtx<'_> {
-    /// Each of the `hashed_bytes` of JSON text takes one step.
+    /// Charges the memory and the work of the effects of a command. Each of the `hashed_bytes` of JSON text
+    /// takes one step.
     pub(super) fn charge_effects(&mut self, recorded: Recorded, hashed_bytes: usize) {
         let bytes = recorded.added.total() + recorded.grown_bytes;
         self.keyspace.charge_effects(bytes, recorded.freed);
+
         let args = self.args.len() as u64;
-        let comparing =
-            recorded.compared * COMPARISON_STEPS + recorded.compared.min(1) * args * COMPARED_ARGUMENT_STEPS;
-        self.add_recording_steps(
-            bytes / BYTES_PER_STEP + args * ARGUMENT_STEPS + comparing + hashed_bytes as u64,
-        );
+        let copying = bytes / BYTES_PER_STEP + args * ARGUMENT_STEPS;
+        let comparing = match recorded.compared {
+            0 => 0,
+            values => values * COMPARISON_STEPS + args * COMPARED_ARGUMENT_STEPS,
+        };
+        self.add_recording_steps(copying + comparing + hashed_bytes as u64);
     }
 
     fn add_recording_steps(&mut self, steps: u64) {
@@ -86,6 +89,7 @@ impl WriteCtx<'_> {
         if !self.keyspace.level().charges_commands || command.flags.contains(Flags::INTERNAL) {
             return Ok(());
         }
+
         let inputs = Inputs { keyspace: self.keyspace, command, db: self.db(), args: self.args };
         // The effect of a JSON command may have the text or the digest of any part of its document.
         let may_send_first_value = command.effects.lost == Repeat::Rename
@@ -115,6 +119,7 @@ impl WriteCtx<'_> {
         }
         let value = self.keyspace.live(self.db(), self.keyspace.settings.rules.hash(key), key);
         let Some(value) = value.map(|record| &record.value) else { return Ok(()) };
+
         let size = value.size();
         // The elements of a list share one effect.
         let overhead = if matches!(value, Value::List(_)) { 16 } else { EFFECT_BYTES + 2 * key.len() as u64 };

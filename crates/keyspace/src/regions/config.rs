@@ -24,6 +24,7 @@ pub(super) struct Config {
 }
 
 impl Keyspace {
+    /// The table with this cluster's users, functions and definitions, as a changeset carries them.
     pub(super) fn encode_config(&self, table: &Table) -> Vec<u8> {
         let mut config = Config { table: table.clone(), users: Vec::new(), libraries: Vec::new() };
         put_users(&self.meta.users, &mut |body| config.users.push(body.clone()));
@@ -35,6 +36,7 @@ impl Keyspace {
 
     /// Replaces the users, the functions and the definitions.
     pub(super) fn install_config(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
+        // The users and the libraries are decoded first, so that a damaged one changes nothing.
         let (config, indexes): (Config, _) = postcard::take_from_bytes(bytes).map_err(|_| DecodeError)?;
         let mut users = Acl::default();
         config.users.iter().try_for_each(|body| take_users(&mut users, body))?;
@@ -43,15 +45,19 @@ impl Keyspace {
             .iter()
             .map(|body| take_library(body).map_err(|_| DecodeError))
             .collect::<Result<_, _>>()?;
+
         if self.level().has_search {
             self.install_search_indexes(indexes)?;
         }
+
+        // What a user has opened must not outlast its permission.
         if users != *self.meta.users {
             self.meta.sessions.end_all_of(|owner| users.by_number(owner).is_none());
             self.replace_users(Arc::new(users));
             self.events.cdc.users_changed();
             self.end_forbidden_leases();
         }
+
         let is_gone = |name: &&String| libraries.iter().all(|(other, _)| other != *name);
         for name in Vec::from_iter(self.scripts.libraries.keys().filter(is_gone).cloned()) {
             self.set_library(&name, None);

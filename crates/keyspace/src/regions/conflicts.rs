@@ -65,8 +65,13 @@ impl Keyspace {
         is_wanted: impl FnMut(&[u8]) -> bool,
     ) -> Result<Vec<ConflictReport>, u64> {
         let Some(regions) = self.regions() else { return Ok(Vec::new()) };
-        let (list, oldest) = (&regions.conflicts.list, regions.conflicts.oldest_id());
-        let skipped = from.map_or(Some(0), |from| from.max(1).checked_sub(oldest)).ok_or(oldest)?;
+        let list = &regions.conflicts.list;
+        let oldest = regions.conflicts.oldest_id();
+        let skipped = match from {
+            Some(from) => from.max(1).checked_sub(oldest).ok_or(oldest)?,
+            None => 0,
+        };
+
         let listed = list.range(list.len().min(skipped as usize)..list.len()).map(|conflict| &**conflict);
         Ok(self.report_conflicts((oldest + skipped..).zip(listed), count, is_wanted))
     }
@@ -74,9 +79,12 @@ impl Keyspace {
     /// Calls `each` with the ID and the record of each conflict that has left the list in the last entry.
     pub fn take_evicted_conflicts(&mut self, mut each: impl FnMut(u64, &[u8])) {
         let Some(regions) = &mut self.observers.regions else { return };
-        let (evicted, mut body, mut record) =
-            (std::mem::take(&mut regions.conflicts.evicted), Vec::new(), Vec::new());
-        for (id, conflict) in (regions.conflicts.oldest_id() - evicted.len() as u64..).zip(evicted) {
+        let evicted = std::mem::take(&mut regions.conflicts.evicted);
+        let first_id = regions.conflicts.oldest_id() - evicted.len() as u64;
+
+        let mut body = Vec::new();
+        let mut record = Vec::new();
+        for (id, conflict) in (first_id..).zip(evicted) {
             body.clear();
             record.clear();
             put_conflict(&mut body, &conflict);
@@ -85,8 +93,8 @@ impl Keyspace {
         }
     }
 
-    /// Like [`Self::conflicts`], for a range of IDs among consecutive records. `first` is the ID of the first
-    /// record.
+    /// Up to `count` archived conflicts with these IDs whose key `is_wanted` accepts. The records have
+    /// consecutive IDs, from `first` on.
     ///
     /// # Errors
     /// If a record is missing or invalid.
@@ -97,17 +105,26 @@ impl Keyspace {
         count: usize,
         is_wanted: impl FnMut(&[u8]) -> bool,
     ) -> Result<Vec<ConflictReport>, CommandError> {
-        let (mut reader, mut damaged) = (Reader::default(), None);
+        let mut reader = Reader::default();
+        let mut damaged = None;
+
+        // Records are decoded one at a time, and only until there are enough reports.
         let bodies =
             (first..=*ids.end()).map(|id| (id, take_bytes(&mut records))).filter(|(id, _)| ids.contains(id));
-        let decoded = bodies.map_while(|(id, body)| {
-            let conflict = body.and_then(|mut body| reader.take_conflict(&mut body));
-            Some((id, conflict.map_err(|DecodeError| damaged = Some(id)).ok()?))
-        });
+        let decoded =
+            bodies.map_while(|(id, body)| match body.and_then(|mut body| reader.take_conflict(&mut body)) {
+                Ok(conflict) => Some((id, conflict)),
+                Err(DecodeError) => {
+                    damaged = Some(id);
+                    None
+                }
+            });
         let reports = self.report_conflicts(decoded, count, is_wanted);
-        damaged.map_or(Ok(reports), |id| {
-            Err(CommandError::new(format!("ERR conflict {id} is damaged on this node")))
-        })
+
+        match damaged {
+            Some(id) => Err(CommandError::new(format!("ERR conflict {id} is damaged on this node"))),
+            None => Ok(reports),
+        }
     }
 
     fn report_conflicts(

@@ -3,17 +3,18 @@
 
 use quorate_data::error::CommandError;
 use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use crate::restore::{Restore, RestoreError};
 use crate::state::keyspace::Keyspace;
-use crate::state::regions::changeset::{from_bytes, to_bytes};
+use crate::state::regions::changeset::{Vector, from_bytes, to_bytes};
+use crate::state::regions::effect::Effect;
 use crate::state::regions::history::KeyId;
 use crate::state::regions::progress::Presence;
 use crate::state::regions::run::Stored;
 use crate::state::regions::snapshot::{Reader, Writer, put_item, take_items};
 use crate::state::regions::table::RegionId;
-use crate::state::regions::{Core, Phase, Regions, Target};
+use crate::state::regions::{Core, MergeState, Phase, Regions, Target};
 use crate::state::snapshots::contents::{put_whole, take_whole};
 
 /// The hash key, which orders the members of large values. It is the same in all regions.
@@ -59,18 +60,21 @@ impl RegionCopy {
     pub fn push(&mut self, chunk: &[u8], out: &mut Vec<u8>) -> Result<(), RestoreError> {
         self.restore.push(chunk)?;
         let Some(keyspace) = self.restore.keyspace_so_far() else { return Ok(()) };
-        if !std::mem::replace(&mut self.has_begun, true) {
+        if !self.has_begun {
+            self.has_begun = true;
             put_item(out, HASH_KEY, &keyspace.meta.hash_key);
         }
+
+        // The keys are taken out, so that the node never holds the data a second time.
         let mut body = Vec::new();
         for (db, database) in
             keyspace.databases.iter_mut().enumerate().filter(|(_, database)| !database.table.is_empty())
         {
-            for (_, record) in database.take_contents().0.iter_from(0) {
+            let (table, ..) = database.take_contents();
+            for (_, record) in table.iter_from(0) {
                 body.clear();
-                [db as u64, record.expire_at_ms()]
-                    .into_iter()
-                    .for_each(|number| put_varint(&mut body, number));
+                put_varint(&mut body, db as u64);
+                put_varint(&mut body, record.expire_at_ms());
                 put_bytes(&mut body, record.key.as_bytes());
                 put_whole(&mut body, &record.value);
                 put_item(out, KEY, &body);
@@ -91,52 +95,64 @@ impl RegionCopy {
             .regions()
             .filter(is_known)
             .ok_or(CommandError::fixed("TRYAGAIN the region was removed meanwhile"))?;
+
         let mut live = source.live.clone();
         // Its own writes will be later than everything that is folded here.
         live.progress.set_presence(self.region, Presence::Attached);
+        // The copy has no checkpoint, so the new region could never merge a detached one (R163).
         if let Some(peer) = live.progress.peers.values().find(|peer| peer.presence == Presence::Detached) {
             return Err(CommandError::new(format!(
                 "TRYAGAIN region {} is not merged yet: a region can join only while all are connected",
                 peer.name
             )));
         }
+
         if !keyspace.search_indexes().is_empty() {
             put_item(out, HAS_INDEXES, &[]);
         }
         put_item(out, CONFIG, &keyspace.encode_config(&live.progress.table));
-        let has_notes = source.follows_merge_rules;
-        keyspace.all_notes().filter(|_| has_notes).for_each(|note| put_item(out, NOTE, &to_bytes(&note)));
-        let stored: super::Vector =
-            live.progress.peers.iter().map(|(region, peer)| (*region, peer.received.0)).collect();
-        let Core { group, config_stamp, history_bytes_max, .. } = source.core;
-        let core = Core {
-            me: self.region,
-            group,
-            config_stamp,
-            history_bytes_max,
-            forgotten_session: if has_notes { source.core.forgotten_session } else { 0 },
-            copied: stored.clone(),
-            stored,
-            ..Core::default()
-        };
-        let (mut writer, mut body) = (
-            Writer::new(&Regions {
-                core,
-                live,
-                installing: source.installing,
-                follows_merge_rules: has_notes,
-                ..Regions::default()
-            }),
-            Vec::new(),
-        );
+        let mut state = initial_state(self.region, source, live);
+        // At cluster version 7, regions share no sessions and no captures.
+        if source.follows_merge_rules {
+            state.core.forgotten_session = source.core.forgotten_session;
+            keyspace.all_notes().for_each(|note| put_item(out, NOTE, &to_bytes(&note)));
+        }
+
+        let mut body = Vec::new();
         put_bytes(&mut body, &to_bytes(&(source.core.me, keyspace.time_ms())));
-        body.extend(
-            std::iter::repeat_with(|| writer.slice(&mut Vec::new()))
-                .take_while(|slice| !slice.is_empty())
-                .flatten(),
-        );
+        let mut writer = Writer::new(&state);
+        drop(state);
+        while let slice = writer.slice(&mut Vec::new())
+            && !slice.is_empty()
+        {
+            body.extend(slice);
+        }
         put_item(out, STATE, &body);
         Ok(keyspace.time_ms())
+    }
+}
+
+/// The state with which region `me` starts from a copy of `source`.
+fn initial_state(me: RegionId, source: &Regions, live: MergeState) -> Regions {
+    let stored: Vector =
+        live.progress.peers.iter().map(|(region, peer)| (*region, peer.received_number())).collect();
+    let Core { group, config_stamp, history_bytes_max, .. } = source.core;
+    let core = Core {
+        me,
+        group,
+        config_stamp,
+        history_bytes_max,
+        copied: stored.clone(),
+        stored,
+        ..Core::default()
+    };
+
+    Regions {
+        core,
+        live,
+        installing: source.installing,
+        follows_merge_rules: source.follows_merge_rules,
+        ..Regions::default()
     }
 }
 
@@ -157,51 +173,68 @@ impl Keyspace {
         }
     }
 
+    /// Loads the next chunk of a copy. Chunk 0 starts a new one.
     pub(super) fn load_copy(&mut self, attempt: u64, chunk: u64, bytes: &[u8]) -> Result<(), CommandError> {
         if chunk == 0 {
             self.check_may_join()?;
-            // The void writes of an earlier membership stay listed.
-            let kept = self.observers.regions.as_mut().map(|regions| std::mem::take(&mut regions.conflicts));
-            self.forget_regions();
-            if !is_injected(Bug::VoidWritesStay) {
-                self.flush_all();
-            }
-            let follows_merge_rules = self.level().follows_merge_rules;
-            if follows_merge_rules {
-                self.forget_notes();
-            }
-            let core = Core {
-                phase: Phase::Joining { attempt, next_chunk: 0, pending: Vec::new() },
-                ..Core::default()
-            };
-            self.observers.regions = Some(Box::new(Regions {
-                core,
-                conflicts: kept.unwrap_or_default(),
-                follows_merge_rules,
-                ..Regions::default()
-            }));
-            self.meta.sessions.take_last_dropped();
+            self.begin_copy(attempt);
         }
-        let mut pending = match self.observers.regions.as_mut().map(|regions| &mut regions.core.phase) {
+
+        let mut pending = match self.phase_mut() {
             Some(Phase::Joining { attempt: current, next_chunk, pending })
-                if (*current, *next_chunk) == (attempt, chunk) =>
+                if *current == attempt && *next_chunk == chunk =>
             {
                 std::mem::take(pending)
             }
             _ => return Err(INTERRUPTED),
         };
+
         // After a damaged chunk the next one is refused. This one cannot fail, because it has changed keys.
         let is_valid = take_items(&mut pending, bytes, |kind, body| self.load_item(kind, body)).is_ok();
-        if let Some(phase @ Phase::Joining { .. }) =
-            self.observers.regions.as_mut().map(|regions| &mut regions.core.phase)
-        {
-            *phase =
-                Phase::Joining { attempt, next_chunk: if is_valid { chunk + 1 } else { u64::MAX }, pending };
+
+        // The phase has changed if this chunk had the last item.
+        if let Some(phase @ Phase::Joining { .. }) = self.phase_mut() {
+            let next_chunk = if is_valid { chunk + 1 } else { u64::MAX };
+            *phase = Phase::Joining { attempt, next_chunk, pending };
         }
         Ok(())
     }
 
-    fn load_item(&mut self, kind: u8, mut body: &[u8]) -> Result<(), DecodeError> {
+    fn phase_mut(&mut self) -> Option<&mut Phase> {
+        self.observers.regions.as_mut().map(|regions| &mut regions.core.phase)
+    }
+
+    /// Drops the data of an earlier membership or of an interrupted copy.
+    fn begin_copy(&mut self, attempt: u64) {
+        // The void writes of an earlier membership stay listed.
+        let conflicts = self.observers.regions.as_mut().map(|regions| std::mem::take(&mut regions.conflicts));
+        self.forget_regions();
+        self.flush_before_copy();
+
+        // At cluster version 7, a copy replaces no sessions and no captures.
+        let follows_merge_rules = self.level().follows_merge_rules;
+        if follows_merge_rules {
+            self.forget_notes();
+        }
+
+        let phase = Phase::Joining { attempt, next_chunk: 0, pending: Vec::new() };
+        self.observers.regions = Some(Box::new(Regions {
+            core: Core { phase, ..Core::default() },
+            conflicts: conflicts.unwrap_or_default(),
+            follows_merge_rules,
+            ..Regions::default()
+        }));
+        // The sessions that were dropped above may come back with the copy.
+        self.meta.sessions.take_last_dropped();
+    }
+
+    /// A key that the copy lacks would otherwise keep its void writes, in this region alone.
+    fn flush_before_copy(&mut self) {
+        inject!(VoidWritesStay => return);
+        self.flush_all();
+    }
+
+    fn load_item(&mut self, kind: u8, body: &[u8]) -> Result<(), DecodeError> {
         match kind {
             HASH_KEY => {
                 self.meta.hash_key = body.try_into().map_err(|_| DecodeError)?;
@@ -209,36 +242,44 @@ impl Keyspace {
                 // Search indexes have a copy of the hash key, so they must be rebuilt.
                 (0..self.databases()).for_each(|db| self.stop_recording(db));
             }
-            KEY => {
-                let (db, expiry_ms, key) =
-                    (take_varint(&mut body)? as usize, take_varint(&mut body)?, take_bytes(&mut body)?);
-                let value = take_whole(body, &self.settings.rules)
-                    .filter(|_| db < self.databases())
-                    .ok_or(DecodeError)?;
-                self.put_from_region(
-                    KeyId { hash: self.hash(key), db, key },
-                    Some(Stored { value, expiry_ms }),
-                );
-            }
+            KEY => self.load_key(body)?,
             CONFIG => self.unrecorded(|keyspace| keyspace.install_config(body))?,
             HAS_INDEXES if self.level().has_search => {}
             NOTE if self.level().follows_merge_rules => self.adopt_note(from_bytes(body)?),
-            STATE => {
-                let ((source, time_ms), mut reader) =
-                    (from_bytes(take_bytes(&mut body)?)?, Reader::default());
-                reader.push(body, &self.settings.rules, self.databases())?;
-                // This region's writes must be later than those of the copy (R162).
-                let regions = reader.finish(self.level())?;
-                let regions = (self.meta.time_ms > time_ms).then_some(regions).ok_or(DecodeError)?;
-                self.start_as_region(regions, source);
-            }
+            STATE => self.load_state(body)?,
             _ => return Err(DecodeError),
         }
         Ok(())
     }
 
-    /// Ends the copy. The effects of the source's open changeset are taken out again, because that changeset
-    /// will arrive whole.
+    fn load_key(&mut self, mut body: &[u8]) -> Result<(), DecodeError> {
+        let db = take_varint(&mut body)? as usize;
+        let expiry_ms = take_varint(&mut body)?;
+        let key = take_bytes(&mut body)?;
+        let value = take_whole(body, &self.settings.rules).ok_or(DecodeError)?;
+        if db >= self.databases() {
+            return Err(DecodeError);
+        }
+
+        self.put_from_region(KeyId { hash: self.hash(key), db, key }, Some(Stored { value, expiry_ms }));
+        Ok(())
+    }
+
+    fn load_state(&mut self, mut body: &[u8]) -> Result<(), DecodeError> {
+        let (source, copied_ms): (RegionId, u64) = from_bytes(take_bytes(&mut body)?)?;
+        let mut reader = Reader::default();
+        reader.push(body, &self.settings.rules, self.databases())?;
+        let regions = reader.finish(self.level())?;
+
+        // This region's writes must be later than those of the copy (R162).
+        if self.meta.time_ms <= copied_ms {
+            return Err(DecodeError);
+        }
+        self.start_as_region(regions, source);
+        Ok(())
+    }
+
+    /// Ends the copy.
     fn start_as_region(&mut self, mut regions: Box<Regions>, source: RegionId) {
         let joining = self.observers.regions.take().unwrap_or_default();
         regions.conflicts = joining.conflicts;
@@ -246,18 +287,17 @@ impl Keyspace {
             regions.core.forgotten_session =
                 regions.core.forgotten_session.max(joining.core.forgotten_session);
         }
+
+        // The source's open changeset will arrive whole. Its effects are taken out again, or they would run
+        // twice.
         let open = regions.live.progress.number_of(source) + 1;
-        let is_open = |effect: &crate::state::regions::effect::Effect| {
-            (effect.region(), effect.origin.number) == (source, open)
-        };
+        let is_open = |effect: &Effect| effect.region() == source && effect.origin.number == open;
         let affected = regions.live.keys.iter().filter(|(_, history)| history.effects.iter().any(is_open));
-        let lagging =
-            Vec::from_iter(affected.map(|(hash, history)| (*hash, history.db, history.key.clone())));
-        for (hash, db, key) in &lagging {
-            let id = KeyId { hash: *hash, db: *db, key: key.as_bytes() };
+        let lagging = Vec::from_iter(affected.map(|(hash, history)| history.owned_id(*hash)));
+        for key in &lagging {
             regions.change_history(
                 Target::Live,
-                id,
+                key.id(),
                 &self.settings.rules,
                 || None,
                 |history, fold| history.remove_effects(fold, is_open),
@@ -265,6 +305,8 @@ impl Keyspace {
         }
         self.observers.regions = Some(regions);
         self.update_keys(lagging);
+
+        // Nothing has expired during the copy.
         self.expire_members();
         self.timers.all_keys_changed();
         self.adopt_from_regions();

@@ -1,44 +1,28 @@
 //! The exchange: one log entry that closes this region's changeset, applies changesets of other regions, and
 //! folds.
-//!
-//! When the unfolded effects exceed their limit because a region lags, the exchange takes a checkpoint and
-//! detaches that region. Once the region is heard again, a rebuild applies the changesets of all regions to a
-//! copy of the checkpoint, and then replaces the live state.
 
 use std::collections::BTreeMap;
 
-use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
-use quorate_data::small_bytes::SmallBytes;
 use quorate_data::varint::put_bytes;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 
 use super::NO_GROUP;
-use super::config::Config;
 use super::install::SLICE_KEYS;
+use super::merge::{Install, Surroundings};
 use crate::state::keyspace::Keyspace;
 use crate::state::observers::change_capture::Capture;
-use crate::state::observers::events::EventBuffer;
-use crate::state::regions::changeset::{
-    Changeset, Header, PART_BYTES_MAX, Vector, from_bytes, number_in, parse_body, raise,
-};
-use crate::state::regions::effect::{Effect, Op, Origin};
-use crate::state::regions::history::{Fold, KeyHistory, KeyId, Lag};
-use crate::state::regions::note::{NOTE_DB, Note};
-use crate::state::regions::progress::{Presence, Progress};
-use crate::state::regions::run::{Stored, only_removes};
-use crate::state::regions::table::{RegionId, Table};
-use crate::state::regions::{Link, MergeState, Phase, Regions, Target};
-use crate::state::storage::database::Database;
-use crate::state::storage::key::Key;
+use crate::state::regions::changeset::{Changeset, Header, PART_BYTES_MAX, from_bytes};
+use crate::state::regions::history::{Lag, OwnedKeyId};
+use crate::state::regions::progress::Presence;
+use crate::state::regions::table::RegionId;
+use crate::state::regions::{Link, Regions, Target};
 
 /// A sweep visits at least this many keys. From cluster version 8 on, it visits fewer if the last one is less
 /// than `SWEEP_MS` ago.
 const SWEEP_KEYS: u64 = 8192;
 const SWEEP_MS: u64 = 100;
-/// Folding an effect on a large key costs as much as visiting this many keys.
-const KEYS_PER_EFFECT: u64 = 12;
 
 /// The leader's instructions for one exchange. Apply ignores whatever does not fit its state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -59,261 +43,76 @@ pub struct Exchange {
     pub(super) live_count: usize,
 }
 
-/// A key whose value lags behind its history: hash, database, name.
-pub(super) type Lagging = (u64, usize, Key);
-
-/// What applying a changeset needs from the keyspace.
-struct Surroundings<'a> {
-    databases: &'a [Database],
-    events: &'a mut EventBuffer,
-    rules: &'a EncodingRules,
-    lagging: Vec<Lagging>,
-    notes: Vec<Note>,
-}
-
-/// The conditions under which a merge state takes a changeset.
-pub(super) struct Admission<'a> {
-    pub(super) me: RegionId,
-    pub(super) now_ms: u64,
-    /// The progress of the live state, for a rebuild.
-    pub(super) live: Option<&'a Progress>,
-    pub(super) required: &'a Vector,
-}
-
-impl Admission<'_> {
-    /// Whether a changeset is valid, and this region's clock has passed it, so that later writes are ordered
-    /// after it (R162).
-    pub(super) fn is_due(&self, header: &Header, table: &Table) -> bool {
-        let (region, live_table) = (header.region, self.live.map_or(table, |live| &live.table));
-        let is_member = if live_table.id > table.id { live_table } else { table }.member(region).is_some();
-        let last_valid =
-            number_in(self.required, region).max(self.live.map_or(0, |live| live.number_of(region)));
-        region == self.me
-            || (is_member || header.number <= last_valid)
-                && (header.closed_ms < self.now_ms || is_injected(Bug::ChangesetFromTheFuture))
-    }
-
-    /// Whether a state takes a changeset now. Nobody reads a rebuild, so it takes the changesets of different
-    /// regions in any order.
-    pub(super) fn admits(&self, progress: &Progress, header: &Header) -> bool {
-        progress.is_next(header)
-            && progress.is(header.region, Presence::Attached)
-            && self.is_due(header, &progress.table)
-            && (self.live.is_some() || progress.has_causes_of(header))
-    }
-}
-
-impl MergeState {
-    /// Whether regions that lag make the unfolded effects exceed their limit.
-    fn is_overfull(&self, bytes_max: u64) -> bool {
-        self.keys.unfolded_bytes() > bytes_max && !self.progress.laggards().is_empty()
-    }
-}
-
 impl Regions {
-    fn state(&mut self, target: Target) -> &mut MergeState {
-        match (target, &mut self.rebuild) {
-            (Target::Rebuild, Some(rebuild)) => rebuild,
-            _ => &mut self.live,
+    /// Takes over the leader's settings, so that all replicas use the same ones.
+    fn follow_settings(&mut self, exchange: &Exchange) {
+        self.core.addresses.clone_from(&exchange.addresses);
+        self.core.links.clone_from(&exchange.links);
+        self.core.history_bytes_max = exchange.history_bytes_max;
+        self.conflicts.totals.len_max = exchange.conflicts_max;
+    }
+
+    /// The least number of keys that the next sweep visits. Call it before the exchange closes its changeset.
+    fn sweep_keys(&self, now_ms: u64) -> u64 {
+        // Cluster version 7 does not look at the time.
+        if !self.follows_merge_rules {
+            return SWEEP_KEYS;
+        }
+
+        let own = self.live.progress.peers.get(&self.core.me);
+        let elapsed_ms = own.map_or(SWEEP_MS, |own| now_ms.saturating_sub(own.last.closed_ms));
+        SWEEP_KEYS * elapsed_ms.clamp(1, SWEEP_MS) / SWEEP_MS
+    }
+
+    /// Starts a rebuild, or lets it go on without a region, as the leader has planned.
+    fn steer_rebuild(&mut self, exchange: &Exchange) {
+        if exchange.starts_rebuild {
+            self.discarded.extend(std::mem::replace(&mut self.rebuild, self.checkpoint.clone()));
+        }
+
+        if let Some(rebuild) = &mut self.rebuild
+            && let Some(region) = exchange.rebuild_skips
+            && region != self.core.me
+            && rebuild.progress.is(region, Presence::Attached)
+        {
+            rebuild.progress.set_presence(region, Presence::Detached);
         }
     }
 
-    /// Applies a changeset if the state admits it. Returns whether it did.
-    fn offer(
-        &mut self,
-        target: Target,
-        changeset: &Changeset,
-        now_ms: u64,
-        around: &mut Surroundings<'_>,
-    ) -> bool {
-        let (header, live) = (&*changeset.header, &self.live.progress);
-        let (progress, beside) = match (target, &self.rebuild) {
-            (Target::Live, _) => (live, None),
-            (Target::Rebuild, Some(rebuild)) => (&rebuild.progress, Some(live)),
-            (Target::Rebuild, None) => return false,
-        };
-        if progress.is_next(header) && live.table.member(header.region).is_some() {
-            header.seen.iter().for_each(|(region, number)| raise(&mut self.core.required, *region, *number));
-        }
-        let is_admitted = Admission { me: self.core.me, now_ms, live: beside, required: &self.core.required }
-            .admits(progress, header);
-        if is_admitted {
-            self.apply(target, changeset, around);
-        }
-        is_admitted
-    }
+    /// Closes a body as this region's next changeset, in as many parts as it needs. `template` has the fields
+    /// that all parts share.
+    fn close_body(&mut self, level: u16, template: &Header, body: &[u8], around: &mut Surroundings<'_>) {
+        debug_assert!(!body.is_empty(), "a changeset without effects still reports the time");
+        // The one byte is the length of an empty configuration.
+        let has_contents = body.len() > 1;
 
-    /// A rebuild that has caught up with a region takes its changesets together with the live state, so that
-    /// it stays caught up.
-    fn offer_to_rebuild_too(&mut self, changeset: &Changeset, now_ms: u64, around: &mut Surroundings<'_>) {
-        if self.rebuild.as_ref().is_some_and(|rebuild| !rebuild.is_overfull(self.core.history_bytes_max)) {
-            self.offer(Target::Rebuild, changeset, now_ms, around);
-        }
-    }
+        let mut parts = body.chunks(PART_BYTES_MAX).peekable();
+        while let Some(part) = parts.next() {
+            let progress = &mut self.live.progress;
+            let (last_number, previous) = progress.peers[&template.region].received;
+            let is_partial = parts.peek().is_some();
+            let header = Header { number: last_number + 1, previous, is_partial, ..template.clone() };
+            let changeset = Changeset::new(level, header, part);
 
-    fn store(&mut self, changeset: &Changeset) {
-        self.note_arrival(changeset);
-        raise(&mut self.core.stored, changeset.region(), changeset.number());
-        self.outbox.push(changeset.clone());
-    }
-
-    /// Adds the effects of a changeset to the histories of a state.
-    fn apply(&mut self, target: Target, changeset: &Changeset, around: &mut Surroundings<'_>) {
-        let (header, region) = (&*changeset.header, changeset.region());
-        self.store(changeset);
-        let is_new_to_clients = header.number > self.live.progress.number_of(region);
-        let state = self.state(target);
-        let origin = std::sync::Arc::new(Origin {
-            region,
-            number: state.progress.number_of(region) + 1,
-            seen: header.seen.clone(),
-        });
-        state.progress.receive(changeset);
-        let Some(body) = state.buffers.complete(changeset) else { return };
-        let (config, effects) = parse_body(&body);
-        if let Ok(Config { table, .. }) = from_bytes(config) {
-            let stamp = (table.id, header.closed_ms);
-            if state.buffers.config.as_ref().is_none_or(|(newest, _)| *newest <= stamp) {
-                state.buffers.config = Some((stamp, config.to_vec()));
+            progress.receive(&changeset);
+            if !is_partial {
+                // A member that this region has just added starts from this changeset.
+                progress.learn(&progress.table.clone(), &changeset.header);
             }
-            if state.progress.learn(&table, header) && target == Target::Live {
-                self.table_changed();
+            if has_contents {
+                self.core.last_written = changeset.number();
             }
-        }
-        for (db, key, time_ms, bytes) in effects {
-            if db == NOTE_DB && (target == Target::Live || is_injected(Bug::ResultPrecedesRebuild)) {
-                around.notes.extend(from_bytes(bytes).ok());
-            } else if db == NOTE_DB {
-                self.state(target).notes.add(bytes, is_new_to_clients);
-            }
-            let Some(database) = around.databases.get(db) else { continue };
-            let effect = Effect { origin: origin.clone(), time_ms, bytes: SmallBytes::new(bytes) };
-            if let Some((class, event)) = super::modules::event_of(&effect).filter(|_| target == Target::Live)
-            {
-                around.events.event(class, event, db, key);
-            }
-            let id = KeyId { hash: around.rules.hash(key), db, key };
-            if is_new_to_clients && (effect.op() == Op::Del || only_removes(effect.op())) {
-                self.note_removal(id.hash);
-            }
-            let at_rest = || database.table.get(id.hash, key).map(Stored::from);
-            self.change_history(target, id, around.rules, at_rest, |history, fold| match target {
-                Target::Live => {
-                    around
-                        .lagging
-                        .extend((history.lag == Lag::Effects(0)).then(|| (id.hash, db, history.key.clone())));
-                    history.push_remote(effect, fold);
-                }
-                Target::Rebuild => {
-                    history.lag = if is_new_to_clients { Lag::Replay } else { history.lag };
-                    history.push(effect, fold);
-                }
-            });
-        }
-    }
 
-    /// Called when the live state follows a new table. A rebuild may contain changesets that the table makes
-    /// void.
-    pub(super) fn table_changed(&mut self) {
-        self.core.required.clear();
-        self.discarded.extend(self.rebuild.take());
-    }
-
-    /// Advances the fold points and sweeps. Returns whether the rebuild has left old effects that it could
-    /// fold.
-    ///
-    /// A key that is missing and at rest needs no history in any state. From cluster version 8 on the
-    /// checkpoint and the rebuild drop theirs, so that a key that has come and gone in a partition leaves
-    /// nothing.
-    fn fold(&mut self, around: &Surroundings<'_>, keys_min: u64) -> bool {
-        let Self { core, live, checkpoint, rebuild, conflicts, bases, follows_merge_rules: prunes, .. } =
-            self;
-        let is_missing =
-            |id: KeyId<'_>| *prunes && around.databases[id.db].table.get(id.hash, id.key).is_none();
-        live.progress.advance(core.me);
-        let fold = &mut Fold::new(&live.progress, around.rules, conflicts, bases, *prunes, Target::Live);
-        let prune = |id: KeyId<'_>| {
-            let is_needed = |rebuild: &MergeState| {
-                rebuild.keys.contains(id) && !is_injected(Bug::CheckpointPrunedUnderRebuild)
-            };
-            if let Some(checkpoint) = checkpoint
-                && is_missing(id)
-                && !rebuild.as_ref().is_some_and(is_needed)
-            {
-                checkpoint.keys.remove_if_blank(id);
-            }
-        };
-        let new_effects = live.keys.sweep.1;
-        live.keys.sweep(keys_min, fold, |_, history| history.is_obsolete(&live.progress), prune);
-        let Some((rebuild, checkpoint)) = rebuild.as_mut().zip(checkpoint.as_mut()) else { return false };
-        rebuild.progress.advance(core.me);
-        let has_ended = |hash, history: &KeyHistory| {
-            let id = history.id(hash);
-            history.has_ended(&rebuild.progress, &checkpoint.progress, || checkpoint.keys.is_blank(id))
-                && is_missing(id)
-                && !live.keys.contains(id)
-        };
-        let (fold, mut ended) = (
-            &mut Fold::new(&rebuild.progress, around.rules, conflicts, bases, *prunes, Target::Rebuild),
-            Vec::new(),
-        );
-        fold.effects_max = fold.effects_max.max((keys_min / KEYS_PER_EFFECT + 2 * new_effects) as usize);
-        rebuild.keys.sweep(keys_min, fold, has_ended, |id| ended.push((id.hash, id.db, Key::new(id.key))));
-        for (hash, db, key) in ended {
-            checkpoint.keys.remove_if_blank(KeyId { hash, db, key: key.as_bytes() });
+            self.store(&changeset);
+            self.offer_to_rebuild_too(&changeset, template.closed_ms, around);
         }
-        fold.is_behind
-    }
-
-    /// Detaches the regions that lag too far, and drops the checkpoint when none is detached.
-    fn detach_laggards(&mut self) {
-        if self.live.is_overfull(self.core.history_bytes_max) {
-            self.checkpoint.get_or_insert_with(|| self.live.clone());
-            for region in self.live.progress.laggards() {
-                self.live.progress.set_presence(region, Presence::Detached);
-            }
-        }
-        if !self.live.progress.has_detached() {
-            self.discarded.extend(self.checkpoint.take().into_iter().chain(self.rebuild.take()));
-        }
-    }
-
-    /// Whether the rebuild has all changesets of the live state, and the causes of its own.
-    pub(super) fn has_rebuild_caught_up(&self) -> bool {
-        self.rebuild.as_ref().is_some_and(|rebuild| {
-            let (progress, live) = (&rebuild.progress, &self.live.progress);
-            live.peers.iter().all(|(region, peer)| progress.number_of(*region) >= peer.last.number)
-                && progress.peers.values().all(|peer| progress.has_causes_of(&peer.last))
-                && !rebuild.is_overfull(self.core.history_bytes_max)
-        })
-    }
-
-    /// Replaces the live state by the rebuild, if that has caught up. Returns whether the keys must be
-    /// installed at once, because the rebuild may have changed keys that are homed here.
-    fn finish_rebuild(&mut self, now_ms: u64) -> Option<bool> {
-        let is_due = self.has_rebuild_caught_up() && self.installing.is_none();
-        let mut rebuild = self.rebuild.take_if(|_| is_due)?;
-        let is_urgent = !self.follows_merge_rules
-            || !self.live.progress.is_settled(self.core.me)
-            || self.live.progress.has_leaving();
-        rebuild.progress.replaced_ms = now_ms;
-        if rebuild.progress.table.id != self.live.progress.table.id {
-            self.table_changed();
-        }
-        if is_injected(Bug::CheckpointDroppedEarly) {
-            let mut checkpoint = rebuild.clone();
-            checkpoint.progress.peers.values_mut().for_each(|peer| peer.presence = Presence::Attached);
-            self.checkpoint = Some(checkpoint);
-        }
-        self.discarded.push(std::mem::replace(&mut self.live, rebuild));
-        self.installing = Some(0);
-        Some(is_urgent)
     }
 }
 
 impl Keyspace {
-    /// Calls `change` with the region state, and returns the keys that lag afterwards.
-    fn with_regions(&mut self, change: impl FnOnce(&mut Regions, &mut Surroundings<'_>)) -> Vec<Lagging> {
+    /// Calls `change` with the region state, adopts the notes that it has received, and returns the keys that
+    /// lag afterwards.
+    fn with_regions(&mut self, change: impl FnOnce(&mut Regions, &mut Surroundings<'_>)) -> Vec<OwnedKeyId> {
         let mut around = Surroundings {
             databases: &self.databases,
             events: &mut self.events,
@@ -324,6 +123,7 @@ impl Keyspace {
         if let Some(regions) = &mut self.observers.regions {
             change(regions, &mut around);
         }
+
         let Surroundings { lagging, notes, .. } = around;
         notes.into_iter().for_each(|note| self.adopt_note(note));
         lagging
@@ -331,53 +131,37 @@ impl Keyspace {
 
     /// Closes the open changeset, which may be empty.
     pub(super) fn close_changeset(&mut self) {
-        let Some(regions) = self.regions().filter(|regions| matches!(regions.core.phase, Phase::Active))
-        else {
-            return;
-        };
-        let (table, me) = (&regions.live.progress.table, regions.core.me);
-        let (mut config, has_config) = (Vec::new(), regions.core.has_config_changed);
+        let Some(regions) = self.regions().filter(|regions| regions.exchanges()) else { return };
+        let table = &regions.live.progress.table;
+
+        let has_config = regions.core.has_config_changed;
+        let mut config = Vec::new();
         put_bytes(&mut config, &if has_config { self.encode_config(table) } else { Vec::new() });
-        let (level, now_ms) = (self.meta.level, self.meta.time_ms);
+
+        let level = self.meta.level;
         let header = Header {
-            region: me,
-            closed_ms: now_ms,
+            region: regions.core.me,
+            closed_ms: self.meta.time_ms,
             seen: regions.origin.seen.clone(),
             table: table.id,
             last_token: self.meta.last_token,
             addresses: regions.core.addresses.clone(),
             ..Header::default()
         };
+
         self.with_regions(|regions, around| {
             let mut body = std::mem::take(&mut regions.core.open);
             body.reserve_exact(config.len());
             body.splice(..0, config);
+
             regions.core.has_config_changed = false;
             if has_config {
-                regions.core.config_stamp = (header.table, now_ms);
+                regions.core.config_stamp = (header.table, header.closed_ms);
             }
-            let mut parts = body.chunks(PART_BYTES_MAX).peekable();
-            while let Some(part) = parts.next() {
-                let progress = &mut regions.live.progress;
-                let (number, previous) = progress.peers[&me].received;
-                let header = Header {
-                    number: number + 1,
-                    previous,
-                    is_partial: parts.peek().is_some(),
-                    ..header.clone()
-                };
-                let changeset = Changeset::new(level, header, part);
-                progress.receive(&changeset);
-                if parts.peek().is_none() {
-                    progress.learn(&progress.table.clone(), &changeset.header);
-                }
-                if body.len() > 1 {
-                    regions.core.last_written = changeset.number();
-                }
-                regions.store(&changeset);
-                regions.offer_to_rebuild_too(&changeset, now_ms, around);
-            }
+            regions.close_body(level, &header, &body, around);
         });
+
+        // The next effects belong to the next changeset.
         self.refresh_regions();
     }
 
@@ -386,33 +170,48 @@ impl Keyspace {
         exchange: &Exchange,
         changesets: impl Iterator<Item = Changeset>,
     ) -> Result<(), CommandError> {
-        let regions = self
-            .observers
-            .regions
-            .as_mut()
-            .filter(|regions| matches!(regions.core.phase, Phase::Active))
-            .ok_or(NO_GROUP)?;
-        regions.core.addresses.clone_from(&exchange.addresses);
-        regions.core.links.clone_from(&exchange.links);
-        (regions.core.history_bytes_max, regions.conflicts.totals.len_max) =
-            (exchange.history_bytes_max, exchange.conflicts_max);
-        let own = regions.live.progress.peers.get(&regions.core.me).filter(|_| regions.follows_merge_rules);
-        let elapsed_ms = own.map_or(u64::MAX, |own| self.meta.time_ms.saturating_sub(own.last.closed_ms));
-        let sweep_keys = SWEEP_KEYS * elapsed_ms.clamp(1, SWEEP_MS) / SWEEP_MS;
-        let (postponed, first_new) = (std::mem::take(&mut regions.postponed), regions.outbox.len());
+        let regions =
+            self.observers.regions.as_mut().filter(|regions| regions.exchanges()).ok_or(NO_GROUP)?;
+        regions.follow_settings(exchange);
+        let sweep_keys = regions.sweep_keys(self.meta.time_ms);
+        let first_new = regions.outbox.len();
+        let postponed = std::mem::take(&mut regions.postponed);
+
+        // The open effects have not seen the changesets below. A changeset has one version vector for all its
+        // effects, so they are closed first.
         self.close_changeset();
         self.update_keys(postponed);
+
+        let mut lagging = self.apply_changesets(exchange, changesets, first_new);
+        inject!(ReplayTearsTransaction => self.postpone_replays(&mut lagging));
+        // All keys of an exchange change in this one entry (R171).
+        self.update_keys(lagging);
+
+        let install = self.fold_histories(sweep_keys);
+        self.limit_pending_results();
+        self.install_next(if install == Some(Install::AtOnce) { usize::MAX } else { SLICE_KEYS });
+        self.adopt_from_regions();
+
+        let version = self.running_version();
+        if let Some(regions) = &mut self.observers.regions {
+            regions.arrivals.exchanged_version = version;
+        }
+        Ok(())
+    }
+
+    /// Offers the changesets of an exchange to their states, and returns the keys that lag afterwards. The
+    /// outbox has the changesets of this exchange from `first_new` on.
+    fn apply_changesets(
+        &mut self,
+        exchange: &Exchange,
+        changesets: impl Iterator<Item = Changeset>,
+        first_new: usize,
+    ) -> Vec<OwnedKeyId> {
         let now_ms = self.meta.time_ms;
-        let mut lagging = self.with_regions(|regions, around| {
-            if exchange.starts_rebuild {
-                regions.discarded.extend(std::mem::replace(&mut regions.rebuild, regions.checkpoint.clone()));
-            }
-            if let Some((rebuild, region)) = regions.rebuild.as_mut().zip(exchange.rebuild_skips)
-                && region != regions.core.me
-                && rebuild.progress.is(region, Presence::Attached)
-            {
-                rebuild.progress.set_presence(region, Presence::Detached);
-            }
+
+        self.with_regions(|regions, around| {
+            regions.steer_rebuild(exchange);
+
             for (n, changeset) in changesets.enumerate() {
                 if n >= exchange.live_count {
                     regions.offer(Target::Rebuild, &changeset, now_ms, around);
@@ -420,36 +219,43 @@ impl Keyspace {
                     regions.offer(Target::Live, &changeset, now_ms, around);
                 }
             }
+
+            // The rebuild may have caught up just now. The leader cannot have planned for it the changeset
+            // that this entry has closed.
             for at in first_new..regions.outbox.len() {
                 regions.offer_to_rebuild_too(&regions.outbox[at].clone(), now_ms, around);
             }
-        });
-        if let Some(regions) =
-            self.observers.regions.as_mut().filter(|_| is_injected(Bug::ReplayTearsTransaction))
-        {
-            let needs_replay = |key: &mut Lagging| {
-                regions.live.keys.iter().any(|(hash, history)| *hash == key.0 && history.lag == Lag::Replay)
-            };
-            regions.postponed = lagging.extract_if(.., needs_replay).collect();
-        }
-        // All keys of an exchange change in this one entry (R171).
-        self.update_keys(lagging);
-        let mut is_urgent = None;
+        })
+    }
+
+    /// Only for an injected bug: leaves the keys that need a replay to the next exchange.
+    fn postpone_replays(&mut self, lagging: &mut Vec<OwnedKeyId>) {
+        let Some(regions) = &mut self.observers.regions else { return };
+        let needs_replay = |key: &mut OwnedKeyId| {
+            regions.live.keys.iter().any(|(hash, history)| *hash == key.hash && history.lag == Lag::Replay)
+        };
+        regions.postponed = lagging.extract_if(.., needs_replay).collect();
+    }
+
+    /// Folds, finishes the rebuild if it is ready, and detaches the regions that lag. Returns how to install
+    /// a rebuild that has finished.
+    fn fold_histories(&mut self, sweep_keys: u64) -> Option<Install> {
+        let now_ms = self.meta.time_ms;
+        let mut install = None;
+
         self.with_regions(|regions, around| {
-            if !regions.fold(around, sweep_keys) {
-                is_urgent = regions.finish_rebuild(now_ms);
+            // The live state folds without a limit, so it must not inherit a backlog.
+            let is_rebuild_behind = regions.fold(around, sweep_keys);
+            if !is_rebuild_behind {
+                install = regions.finish_rebuild(now_ms);
             }
+
+            // The live state has pending notes only if it has just been a rebuild.
             let notes = std::mem::take(&mut regions.live.notes);
             around.notes.extend(notes.iter_from(0).flat_map(from_bytes));
             regions.detach_laggards();
         });
-        self.limit_pending_results();
-        self.install_next(if is_urgent == Some(true) { usize::MAX } else { SLICE_KEYS });
-        self.adopt_from_regions();
-
-        let version = self.running_version();
-        self.observers.regions.iter_mut().for_each(|regions| regions.arrivals.exchanged_version = version);
-        Ok(())
+        install
     }
 
     /// Takes over the users, the functions and the fencing tokens of the applied changesets.
@@ -457,30 +263,38 @@ impl Keyspace {
         let Some(regions) = &mut self.observers.regions else { return };
         let tokens = regions.live.progress.peers.values().map(|peer| peer.last.last_token);
         self.meta.last_token = tokens.fold(self.meta.last_token, u64::max);
-        if let Some((stamp, config)) =
-            regions.live.buffers.config.take().filter(|(stamp, _)| *stamp >= regions.core.config_stamp)
+
+        // A rebuild passes old configurations again, which must not replace a newer one.
+        if let Some((stamp, config)) = regions.live.buffers.config.take()
+            && stamp >= regions.core.config_stamp
         {
             regions.core.config_stamp = stamp;
             // The checksum of the changeset rules out damage.
             let _ = self.unrecorded(|keyspace| keyspace.install_config(&config));
         }
+
         self.refresh_regions();
     }
 
+    /// Recomputes what is derived from the progress, acts on a new placement, and frees discarded states.
     pub(super) fn refresh_regions(&mut self) {
         let Some(regions) = &mut self.observers.regions else { return };
-        let (old, discarded) = (regions.placement.clone(), std::mem::take(&mut regions.discarded));
+        let old = regions.placement.clone();
+        let discarded = std::mem::take(&mut regions.discarded);
+
         if regions.refresh() {
             self.timers.all_keys_changed();
             // Timers and claims look at homed keys directly.
             self.install_next(usize::MAX);
-            for capture in Capture::all(&self.meta)
-                .iter()
-                .filter(|capture| old.routes_sessions && !old.is_home(&capture.key))
-            {
-                self.mark_capture_gap(capture);
+
+            // This region has captured nothing while it was not the home.
+            for capture in Capture::all(&self.meta).iter() {
+                if old.routes_sessions && !old.is_home(&capture.key) {
+                    self.mark_capture_gap(capture);
+                }
             }
         }
+
         discarded.into_iter().for_each(|state| self.discard_state(state));
     }
 }

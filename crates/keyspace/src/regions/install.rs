@@ -4,16 +4,16 @@
 //! *outdated*: its history has the right value. No command on a key sees that (R171). Apply first installs
 //! the keys of a command, and a read runs on a copy of its keys.
 
+use quorate_data::encodings::EncodingRules;
 use quorate_data::value::Value;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
-use super::exchange::Lagging;
 use crate::command::{Change, Command, Props};
 use crate::psync::remote;
 use crate::psync::translate::RemoteChange;
 use crate::state::keyspace::{Expiry, Keyspace, is_past};
 use crate::state::regions::effect::{Effect, Op};
-use crate::state::regions::history::{Fold, KeyHistory, KeyId, Lag, RANGES};
+use crate::state::regions::history::{CaughtUp, KeyHistory, KeyId, Lag, OwnedKeyId, RANGES};
 use crate::state::regions::marks::Place;
 use crate::state::regions::run::Stored;
 use crate::state::regions::{Regions, Target};
@@ -29,9 +29,67 @@ fn is_outdated(history: &KeyHistory) -> bool {
     history.lag == Lag::Replay
 }
 
+/// The value that a key must have, and how it has come about.
+struct Merged {
+    value: Option<Stored>,
+    /// `None` if the value must replace the old one as a whole.
+    edit: Option<Edit>,
+}
+
+/// Effects that have changed parts of a value.
+struct Edit {
+    /// They name at least the members that differ. Empty unless a Redis replica needs them.
+    effects: Vec<Effect>,
+    /// They have turned the old value into the new one.
+    is_exact: bool,
+}
+
+/// What [`Catchup::run`] needs beside the history.
+struct Catchup<'a> {
+    /// What clients see.
+    record: Option<&'a Record>,
+    now_ms: u64,
+    rules: &'a EncodingRules,
+    /// False at cluster version 7, which always replaces the value.
+    may_edit: bool,
+    is_installing: bool,
+    has_replicas: bool,
+}
+
+impl Catchup<'_> {
+    /// Ends the lag of a history.
+    fn run(&self, history: &mut KeyHistory) -> Merged {
+        // An expired record stays in the table until it is reclaimed, whatever the result is.
+        if self.record.is_some_and(|record| is_past(record.expire_at_ms(), self.now_ms)) {
+            history.expired_ms = self.now_ms;
+        }
+
+        let first = match history.lag {
+            Lag::Effects(count) => history.effects.len().saturating_sub(count),
+            Lag::Replay => 0,
+        };
+        // A rebuild may have folded effects that clients lack, so the remaining ones do not name all changes.
+        let has_all_effects = !(self.is_installing && is_outdated(history));
+
+        let current = || self.record.map(Stored::from);
+        let CaughtUp { value, is_exact } = history.catch_up(current, self.now_ms, self.rules);
+
+        let effects = &history.effects[first..];
+        let is_edit =
+            self.may_edit && has_all_effects && effects.iter().all(|effect| !effect.op().is_whole());
+        let edit = is_edit.then(|| Edit {
+            effects: if self.has_replicas { effects.to_vec() } else { Vec::new() },
+            is_exact,
+        });
+        Merged { value, edit }
+    }
+}
+
 impl Regions {
+    /// Whether some keys may be outdated, so that a command must not use the table as it is.
     pub(crate) fn hides_outdated_keys(&self) -> bool {
-        self.installing.is_some() && !is_injected(Bug::OutdatedKeyIsServed)
+        inject!(OutdatedKeyIsServed => return false);
+        self.installing.is_some()
     }
 }
 
@@ -40,18 +98,27 @@ impl Keyspace {
     pub(super) fn install_next(&mut self, keys_max: usize) {
         let Some(regions) = &mut self.observers.regions else { return };
         let Some(mut next) = regions.installing else { return };
-        let (mut lagging, mut passed) = (Vec::new(), 0);
+
+        let mut lagging = Vec::new();
+        let mut passed = 0;
         while next < RANGES && lagging.len() + passed / PASSED_PER_KEY < keys_max {
             for (hash, history) in regions.live.keys.in_range(next) {
-                lagging.extend(is_outdated(history).then(|| (*hash, history.db, history.key.clone())));
+                if is_outdated(history) {
+                    lagging.push(history.owned_id(*hash));
+                }
                 passed += 1;
             }
             next += 1;
         }
+
+        // It stays set during the last slice too, because it tells that these keys come from a rebuild.
         regions.installing = Some(next);
         self.update_keys(lagging);
+
         if next == RANGES {
-            self.observers.regions.iter_mut().for_each(|regions| regions.installing = None);
+            if let Some(regions) = &mut self.observers.regions {
+                regions.installing = None;
+            }
             self.mark_capture_gaps();
         }
     }
@@ -60,15 +127,15 @@ impl Keyspace {
     #[inline]
     pub(super) fn install_keys_of(&mut self, command: &Command, args: &[&[u8]]) {
         let Some(regions) = self.regions().filter(|regions| regions.hides_outdated_keys()) else { return };
-        if matches!(command.effects.change, Change::FlushDb | Change::FlushAll)
-            || command.has(Props::CREATES_ANY_KEY)
-        {
+
+        let changes_any_key = matches!(command.effects.change, Change::FlushDb | Change::FlushAll)
+            || command.has(Props::CREATES_ANY_KEY);
+        if changes_any_key {
             let outdated = regions.live.keys.iter().filter(|(_, history)| is_outdated(history));
-            return self.install_early(
-                outdated.map(|(hash, history)| (*hash, history.db, history.key.clone())).collect(),
-            );
+            self.install_early(outdated.map(|(hash, history)| history.owned_id(*hash)).collect());
+        } else {
+            self.install_keys(command.key_positions(args).unwrap_or_default().into_iter().map(|at| args[at]));
         }
-        self.install_keys(command.key_positions(args).unwrap_or_default().into_iter().map(|at| args[at]));
     }
 
     /// Installs keys in all databases, because MOVE and COPY name another one.
@@ -78,18 +145,22 @@ impl Keyspace {
         for key in keys {
             let hash = self.settings.rules.hash(key);
             let outdated = regions.live.keys.of_name(hash, key).filter(|history| is_outdated(history));
-            lagging.extend(outdated.map(|history| (hash, history.db, history.key.clone())));
+            lagging.extend(outdated.map(|history| history.owned_id(hash)));
         }
         self.install_early(lagging);
     }
 
     /// Installs keys as a change of its own, because the command that needs them may fail.
-    fn install_early(&mut self, lagging: Vec<Lagging>) {
+    fn install_early(&mut self, lagging: Vec<OwnedKeyId>) {
         if lagging.is_empty() {
             return;
         }
+
         self.record_changes();
-        if let Some(regions) = self.observers.regions.as_mut().filter(|_| self.observers.undo.is_some()) {
+        // A rollback restores the outdated values, and must know their keys.
+        if self.observers.undo.is_some()
+            && let Some(regions) = &mut self.observers.regions
+        {
             regions.recorder.installed.extend_from_slice(&lagging);
         }
         self.change_separately(|keyspace| keyspace.update_keys(lagging));
@@ -108,21 +179,17 @@ impl Keyspace {
         if !regions.hides_outdated_keys() || command.has(Props::KEY_PATTERNS) {
             return None;
         }
+
         let rules = &self.settings.rules;
-        let ids = command.key_positions(args).ok()?.into_iter().map(|at| KeyId {
-            hash: rules.hash(args[at]),
-            db,
-            key: args[at],
-        });
-        let keys = Vec::from_iter(
-            ids.map(|id| (id, regions.live.keys.get(id).filter(|history| is_outdated(history)))),
-        );
-        keys.iter().find_map(|(_, outdated)| *outdated)?;
-        let mut copy = Box::new(Self::new(1));
-        (copy.meta.time_ms, copy.meta.level, copy.meta.hash_key) =
-            (self.meta.time_ms, self.meta.level, self.meta.hash_key);
-        (copy.meta.users, copy.settings) = (self.meta.users.clone(), self.settings);
-        copy.access.follow(&self.access, 0);
+        let id_at = |at: usize| KeyId { hash: rules.hash(args[at]), db, key: args[at] };
+        let outdated = |id| regions.live.keys.get(id).filter(|history| is_outdated(history));
+        let ids = command.key_positions(args).ok()?.into_iter().map(id_at);
+        let keys = Vec::from_iter(ids.map(|id| (id, outdated(id))));
+        if keys.iter().all(|(_, outdated)| outdated.is_none()) {
+            return None;
+        }
+
+        let mut copy = self.empty_copy();
         for (KeyId { hash, key, .. }, outdated) in keys {
             let record = match outdated {
                 Some(history) => history
@@ -130,92 +197,86 @@ impl Keyspace {
                     .map(|Stored { value, expiry_ms }| Record::new(Key::new(key), value, expiry_ms, 0)),
                 None => self.databases[db].table.get(hash, key).cloned(),
             };
-            if let Some(record) = record.filter(|_| copy.databases[0].table.get(hash, key).is_none()) {
+            // A command may name a key twice.
+            if let Some(record) = record
+                && copy.databases[0].table.get(hash, key).is_none()
+            {
                 copy.databases[0].insert(hash, record);
             }
         }
         Some(copy)
     }
 
+    /// A keyspace with one empty database, in which a read behaves as it does in this one.
+    fn empty_copy(&self) -> Box<Self> {
+        let mut copy = Box::new(Self::new(1));
+        copy.meta.time_ms = self.meta.time_ms;
+        copy.meta.level = self.meta.level;
+        copy.meta.hash_key = self.meta.hash_key;
+        copy.meta.users = self.meta.users.clone();
+        copy.settings = self.settings;
+        copy.access.follow(&self.access, 0);
+        copy
+    }
+
     /// Gives these keys the values that their histories have.
-    pub(super) fn update_keys(&mut self, lagging: Vec<Lagging>) {
+    pub(super) fn update_keys(&mut self, lagging: Vec<OwnedKeyId>) {
         // The writes of other regions are not lost with this region's log.
         let lost_writes = self.observers.journal.take_if(|journal| journal.deferred.is_some());
         let has_replicas = self.journal().is_some();
-        for (hash, db, key) in &lagging {
-            let Some(regions) = &mut self.observers.regions else { break };
-            let id = KeyId { hash: *hash, db: *db, key: key.as_bytes() };
-            let (now_ms, rules) = (self.meta.time_ms, &self.settings.rules);
-            let record = self.databases[id.db].table.get(id.hash, id.key);
-            let (edits, is_rebuilt) = (regions.follows_merge_rules, regions.installing.is_some());
-            let update = |history: &mut KeyHistory, _: &mut Fold<'_>| {
-                // An expired record stays in the table until it is reclaimed, whatever the result is.
-                if record.is_some_and(|record| is_past(record.expire_at_ms(), now_ms)) {
-                    history.expired_ms = now_ms;
-                }
-                let first = if let Lag::Effects(count) = history.lag {
-                    history.effects.len().saturating_sub(count)
-                } else {
-                    0
-                };
-                let is_complete = !is_rebuilt || !is_outdated(history);
-                let (value, exact) = history.catch_up(|| record.map(Stored::from), now_ms, rules);
-                let effects = &history.effects[first..];
-                let is_edit = edits && is_complete && effects.iter().all(|effect| !effect.op().is_whole());
-                (value, is_edit.then(|| (if has_replicas { effects.to_vec() } else { Vec::new() }, exact)))
-            };
-            let merged = regions.change_history(Target::Live, id, rules, || None, update);
 
-            let old = record.filter(|old| !is_past(old.expire_at_ms(), now_ms)).map(|old| &old.value);
-            let is_same_kind =
-                old.zip(merged.0.as_ref()).is_some_and(|(old, new)| old.kind() == new.value.kind());
-            let added = merged
-                .0
-                .as_ref()
-                .map_or(0, |new| built_bytes(&new.value))
-                .saturating_sub(old.map_or(0, built_bytes));
-            self.charge_bytes(added, 0);
-            match merged {
-                (Some(new), Some((effects, is_exact))) if is_same_kind => {
-                    self.edit_from_region(id, new, &effects, is_exact);
-                }
-                (value, _) => self.put_from_region(id, value),
-            }
+        for key in &lagging {
+            self.update_key(key.id(), has_replicas);
         }
+
         self.observers.journal = lost_writes.or(self.observers.journal.take());
     }
 
+    fn update_key(&mut self, id: KeyId<'_>, has_replicas: bool) {
+        let Some(regions) = &mut self.observers.regions else { return };
+        let now_ms = self.meta.time_ms;
+        let rules = &self.settings.rules;
+        let record = self.databases[id.db].table.get(id.hash, id.key);
+
+        let may_edit = regions.follows_merge_rules;
+        let is_installing = regions.installing.is_some();
+        let catchup = Catchup { record, now_ms, rules, may_edit, is_installing, has_replicas };
+        let Merged { value, edit } =
+            regions.change_history(Target::Live, id, rules, || None, |history, _| catchup.run(history));
+
+        let old = record.filter(|old| !is_past(old.expire_at_ms(), now_ms)).map(|old| &old.value);
+        let new = value.as_ref().map(|new| &new.value);
+        let is_same_kind = old.zip(new).is_some_and(|(old, new)| old.kind() == new.kind());
+        let added = new.map_or(0, built_bytes).saturating_sub(old.map_or(0, built_bytes));
+        self.charge_bytes(added, 0);
+
+        match (value, edit) {
+            (Some(new), Some(edit)) if is_same_kind => self.edit_from_region(id, new, &edit),
+            (value, _) => self.put_from_region(id, value),
+        }
+    }
+
     /// Changes a value in place, so that the history and the Redis replicas count the change and not the key.
-    /// `is_exact`: the `effects` have turned the old value into the new one. Otherwise they name at least the
-    /// members that differ.
-    fn edit_from_region(
-        &mut self,
-        KeyId { hash, db, key }: KeyId<'_>,
-        mut new: Stored,
-        effects: &[Effect],
-        is_exact: bool,
-    ) {
+    fn edit_from_region(&mut self, id: KeyId<'_>, mut new: Stored, edit: &Edit) {
+        let KeyId { hash, db, key } = id;
         self.end_lease(db, key);
         if let Value::Stream(stream) = &mut new.value {
             stream.clear_group_changes();
         }
-        let is_sequence = matches!(new.value, Value::List(_) | Value::String(_));
         if let Some(journal) = self.journal() {
             journal.keeps_values = true;
         }
-        let old = self.observers.journal.as_ref().and_then(|_| self.databases[db].table.get(hash, key));
-        let module_lines = old.and_then(|old| {
-            let mut lines =
-                remote::lines(key, [&old.value, &new.value], effects, is_exact, &self.settings.rules)?;
-            if old.expire_at_ms() != 0 && new.expiry_ms == 0 {
-                lines.push(vec![b"PERSIST".to_vec(), key.to_vec()]);
-            }
-            Some(lines)
-        });
+
+        // These need the values, which the change below consumes.
+        let is_sequence = matches!(new.value, Value::List(_) | Value::String(_));
+        let module_lines = self.module_lines(id, &new, edit);
+
         self.unrecorded(|keyspace| {
             keyspace.databases[db].member_expiries.track(hash, &new.value);
             let old = keyspace.modify(db, hash, key).map(|value| std::mem::replace(value, new.value));
-            old.into_iter().for_each(|old| keyspace.free_lazily(old));
+            if let Some(old) = old {
+                keyspace.free_lazily(old);
+            }
             if keyspace.live(db, hash, key).is_some_and(|record| record.expire_at_ms() != new.expiry_ms) {
                 keyspace.set_expiry(db, hash, key, new.expiry_ms);
             }
@@ -223,26 +284,39 @@ impl Keyspace {
         if self.observers.journal.is_none() {
             return;
         }
-        // Redis rounds floats and lays out a HyperLogLog in its own way, and LSET names a position that may
-        // have moved.
-        let is_portable =
-            |effect: &Effect| !matches!(effect.op(), Op::IncrByFloat | Op::PfAdd | Op::LReplace | Op::Ttl);
+
+        let effects = edit.effects.iter();
         if let Some(lines) = module_lines {
             self.journal_remote(db, key, RemoteChange::Lines(&lines, new.expiry_ms));
-        } else if is_sequence && is_exact && effects.iter().all(is_portable) {
-            let lines = effects.iter().flat_map(|effect| effect.executable_lines(key, &self.settings.rules));
-            self.journal_remote(db, key, RemoteChange::Lines(&Vec::from_iter(lines), new.expiry_ms));
+        } else if is_sequence && edit.is_exact && effects.clone().all(is_portable) {
+            let lines =
+                Vec::from_iter(effects.flat_map(|effect| effect.executable_lines(key, &self.settings.rules)));
+            self.journal_remote(db, key, RemoteChange::Lines(&lines, new.expiry_ms));
         } else {
-            let member = |effect| match Place::of(Effect::op(effect), &effect.parse().1) {
+            let members = Vec::from_iter(effects.filter_map(|effect| match effect.place() {
                 Place::Member(member) => Some(member),
                 _ => None,
-            };
-            self.journal_remote(
-                db,
-                key,
-                RemoteChange::Members(&Vec::from_iter(effects.iter().filter_map(member))),
-            );
+            }));
+            self.journal_remote(db, key, RemoteChange::Members(&members));
         }
+    }
+
+    /// The commands that repeat the edit of a document or a filter, if there is a journal.
+    fn module_lines(
+        &self,
+        KeyId { hash, db, key }: KeyId<'_>,
+        new: &Stored,
+        edit: &Edit,
+    ) -> Option<Vec<Vec<Vec<u8>>>> {
+        self.observers.journal.as_ref()?;
+        let old = self.databases[db].table.get(hash, key)?;
+
+        let values = [&old.value, &new.value];
+        let mut lines = remote::lines(key, values, &edit.effects, edit.is_exact, &self.settings.rules)?;
+        if old.expire_at_ms() != 0 && new.expiry_ms == 0 {
+            lines.push(vec![b"PERSIST".to_vec(), key.to_vec()]);
+        }
+        Some(lines)
     }
 
     /// Sets or removes a key without recording an effect.
@@ -260,6 +334,12 @@ impl Keyspace {
             None => _ = keyspace.remove(db, hash, key),
         });
     }
+}
+
+/// Whether a Redis replica gets the same result from the command of an effect. Redis rounds floats and lays
+/// out a HyperLogLog in its own way, and LSET names a position that may have moved.
+fn is_portable(effect: &Effect) -> bool {
+    !matches!(effect.op(), Op::IncrByFloat | Op::PfAdd | Op::LReplace | Op::Ttl)
 }
 
 /// The size of a value that a short effect can make large. The effects on other types contain all that they

@@ -1,25 +1,20 @@
-//! Changes of the region table, and the end of a region that the others have removed.
+//! Changes of the region table.
 
 use quorate_data::error::CommandError;
-use quorate_data::small_bytes::SmallBytes;
 use quorate_data::types::queue::Job;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 
 use super::NO_GROUP;
 use crate::command::routing::resolve_any;
 use crate::state::keyspace::Keyspace;
 use crate::state::observers::change_capture::Capture;
-use crate::state::regions::changeset::{Changeset, Header, parse_body};
-use crate::state::regions::conflicts::{Conflict, LostValue, Reason};
-use crate::state::regions::effect::{Effect, Origin};
-use crate::state::regions::note::NOTE_DB;
+use crate::state::regions::Regions;
+use crate::state::regions::changeset::Header;
 use crate::state::regions::progress::Progress;
 use crate::state::regions::table::{
     Member, Placement, REGIONS_MAX, RegionId, RegionSet, SLOTS, Table, TableId, slot_of,
 };
-use crate::state::regions::{LAST_UNKNOWN, Phase, Regions};
-use crate::state::storage::key::Key;
 
 /// The most prefixes in the table, and the longest one.
 const PREFIXES_MAX: usize = 256;
@@ -58,7 +53,12 @@ pub enum Change {
     Takeover(Vec<String>),
 }
 
-fn refusal(text: impl std::fmt::Display) -> CommandError {
+/// A key in a message. A long one is cut off.
+fn describe_key(db: usize, key: &[u8]) -> String {
+    format!("{} in database {db}", key[..key.len().min(100)].escape_ascii())
+}
+
+pub(super) fn refusal(text: impl std::fmt::Display) -> CommandError {
     CommandError::new(format!("ERR {text}"))
 }
 
@@ -84,6 +84,7 @@ impl Table {
         if self.members.len() >= REGIONS_MAX {
             return Err(refusal(format_args!("a group has at most {REGIONS_MAX} regions")));
         }
+
         let taken = RegionSet::of(self.members.iter().map(|member| member.id));
         let id = (self.next_id..).find(|id| !taken.contains(*id)).expect("there are more slots than members");
         self.members.push(Member { id, name, cluster, addresses });
@@ -95,28 +96,93 @@ impl Table {
     fn remove(&mut self, regions: RegionSet, heir: RegionId) {
         self.members.retain(|member| !regions.contains(member.id));
         for (_, writers) in &mut self.rules.0 {
-            *writers = Some(RegionSet(writers.0 & !regions.0))
-                .filter(|left| left.0 != 0)
-                .unwrap_or(RegionSet::of([heir]));
+            let left = writers.without(regions);
+            *writers = if left.is_empty() { RegionSet::of([heir]) } else { left };
         }
+    }
+
+    /// The only writer of a key, if it has just one.
+    fn home_of(&self, key: &[u8]) -> Option<RegionId> {
+        let writers = self.rules.writers(key);
+        self.members.iter().map(|member| member.id).find(|id| writers == RegionSet::of([*id]))
+    }
+
+    fn set_writers(&mut self, prefix: &[u8], names: &[String]) -> Result<(), CommandError> {
+        self.rules.set(prefix, self.set_of(names)?);
+
+        if prefix.is_empty() && names.is_empty() {
+            return Err(refusal("the empty prefix needs a writer"));
+        }
+        if self.rules.0.len() > PREFIXES_MAX || prefix.len() > PREFIX_BYTES_MAX {
+            return Err(refusal(format_args!(
+                "the table has at most {PREFIXES_MAX} prefixes, each of at most {PREFIX_BYTES_MAX} bytes"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Hands the primary role, and the prefixes that the primary writes alone, to another region.
+    fn switch_primary(&mut self, new: RegionId) {
+        let old = std::mem::replace(&mut self.primary, new);
+        for (_, writers) in &mut self.rules.0 {
+            if *writers == RegionSet::of([old]) {
+                *writers = RegionSet::of([new]);
+            }
+        }
+    }
+
+    /// Checks that the primary may remove a region without a takeover.
+    fn check_removable(&self, region: RegionId, name: &str) -> Result<(), CommandError> {
+        if region == self.primary {
+            return Err(refusal(format_args!(
+                "region {name} is the primary: use QUORATE REGION SWITCH first"
+            )));
+        }
+
+        // Only an operator's takeover takes keys from a region that may still serve them (R176).
+        inject!(RemovalTakesHomedKeys => return Ok(()));
+        if self.previous.iter().any(|rules| rules.names(region)) {
+            return Err(refusal(format_args!(
+                "region {name} may still write keys: take it out of QUORATE REGION WRITERS first, or use \
+                 TAKEOVER if it is lost"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Removes regions without their consent. Region `me` gets their keys, and the primary role if one had
+    /// it.
+    fn take_over(&mut self, regions: RegionSet, me: RegionId) -> Result<(), CommandError> {
+        if regions.contains(me) {
+            return Err(refusal("send TAKEOVER to a region that stays"));
+        }
+
+        self.remove(regions, me);
+        if regions.contains(self.primary) {
+            // The new epoch outranks every table of the old primary. Two regions that take over at once
+            // choose different epochs.
+            let slots = u64::from(SLOTS);
+            self.id.epoch = (self.id.epoch / slots + 1) * slots + u64::from(slot_of(me));
+            self.primary = me;
+            self.next_id += SKIPPED_IDS;
+        }
+        Ok(())
     }
 }
 
 impl Progress {
     /// Checks that all members but `except` have confirmed the table.
     fn check_settled(&self, me: RegionId, except: Option<RegionId>) -> Result<(), CommandError> {
-        self.unconfirmed(me).find(|region| Some(*region) != except).map_or(Ok(()), |region| {
-            Err(CommandError::new(format!(
-                "TRYAGAIN region {} has not confirmed the last change of the region table. Nothing was \
-                 changed",
-                self.peers[&region].name
-            )))
-        })
+        let Some(region) = self.unconfirmed(me).find(|region| Some(*region) != except) else { return Ok(()) };
+        Err(CommandError::new(format!(
+            "TRYAGAIN region {} has not confirmed the last change of the region table. Nothing was changed",
+            self.peers[&region].name
+        )))
     }
 
     /// The table after a change that region `me` makes, and the ID of a new region.
     fn changed_table(&self, me: RegionId, change: Change) -> Result<(Table, RegionId), CommandError> {
-        let (mut table, mut added) = (self.table.clone(), 0);
+        let mut table = self.table.clone();
         let takes_primary =
             matches!(&change, Change::Takeover(names) if table.set_of(names)?.contains(table.primary));
         if table.primary != me && !takes_primary {
@@ -125,85 +191,64 @@ impl Progress {
                 self.peers[&table.primary].name
             )));
         }
+
+        // A member follows its old rules until it confirms a table, so new writers must wait for it (R174).
         if self.is_settled(me) {
             table.previous.clear();
         }
         table.previous.push(table.rules.clone());
+
+        let mut added = 0;
         match change {
             Change::Add { region, .. } => {
                 self.check_settled(me, None)?;
                 added = table.add(region)?;
             }
             Change::Writers(prefix, names) => {
-                table.rules.set(&prefix, table.set_of(&names)?);
-                if prefix.is_empty() && names.is_empty() {
-                    return Err(refusal("the empty prefix needs a writer"));
-                }
-                if table.rules.0.len() > PREFIXES_MAX || prefix.len() > PREFIX_BYTES_MAX {
-                    return Err(refusal(format_args!(
-                        "the table has at most {PREFIXES_MAX} prefixes, each of at most {PREFIX_BYTES_MAX} \
-                         bytes"
-                    )));
-                }
+                table.set_writers(&prefix, &names)?;
                 self.check_settled(me, None)?;
             }
             Change::Switch(name) => {
-                table.primary = table.id_of(&name)?;
-                let homed = table.rules.0.iter_mut().filter(|(_, writers)| *writers == RegionSet::of([me]));
-                homed.for_each(|(_, writers)| *writers = RegionSet::of([table.primary]));
+                table.switch_primary(table.id_of(&name)?);
                 self.check_settled(me, None)?;
             }
             Change::Remove(name) => {
                 let region = table.id_of(&name)?;
-                if region == me {
-                    return Err(refusal(format_args!(
-                        "region {name} is the primary: use QUORATE REGION SWITCH first"
-                    )));
-                }
-                // Only an operator's takeover takes keys from a region that may still serve them (R176).
-                if table.previous.iter().any(|rules| rules.names(region))
-                    && !is_injected(Bug::RemovalTakesHomedKeys)
-                {
-                    return Err(refusal(format_args!(
-                        "region {name} may still write keys: take it out of QUORATE REGION WRITERS first, or \
-                         use TAKEOVER if it is lost"
-                    )));
-                }
+                table.check_removable(region, &name)?;
                 self.check_settled(me, Some(region))?;
                 table.remove(RegionSet::of([region]), me);
             }
-            Change::Takeover(names) => {
-                let regions = table.set_of(&names)?;
-                if regions.contains(me) {
-                    return Err(refusal("send TAKEOVER to a region that stays"));
-                }
-                table.remove(regions, me);
-                if takes_primary {
-                    // Two regions that take over at once choose different epochs.
-                    table.id.epoch =
-                        (table.id.epoch / u64::from(SLOTS) + 1) * u64::from(SLOTS) + u64::from(slot_of(me));
-                    (table.primary, table.next_id) = (me, table.next_id + SKIPPED_IDS);
-                }
-            }
+            // It cannot wait for a confirmation, because the lost regions will send none.
+            Change::Takeover(names) => table.take_over(table.set_of(&names)?, me)?,
         }
+
         table.id.version += 1;
+        debug_assert!(table.id > self.table.id, "the other regions follow only a newer table");
         Ok((table, added))
+    }
+
+    /// The ID of this cluster if it is a member already, but has sent no changeset.
+    fn unstarted_member(&self, region: &NewRegion) -> Option<RegionId> {
+        let is_same = |member: &&Member| member.name == region.name && member.cluster == region.cluster;
+        let member = self.table.members.iter().find(is_same)?;
+        (self.peers[&member.id].received_number() == 0).then_some(member.id)
     }
 }
 
 impl Regions {
     /// The state of a cluster that founds a group.
     fn founded(primary: NewRegion, now_ms: u64) -> Result<Self, CommandError> {
-        let (mut regions, mut table) =
-            (Self::default(), Table { id: TableId { epoch: 0, version: 1 }, next_id: 1, ..Table::default() });
-        (regions.core.group, regions.core.addresses) = (primary.cluster ^ now_ms, primary.addresses.clone());
+        let mut regions = Self::default();
+        regions.core.group = primary.cluster ^ now_ms;
+        regions.core.addresses = primary.addresses.clone();
+
+        let mut table = Table { id: TableId { epoch: 0, version: 1 }, next_id: 1, ..Table::default() };
         table.primary = table.add(primary)?;
         table.rules.set(b"", RegionSet::of([table.primary]));
+
         regions.core.me = table.primary;
-        regions
-            .live
-            .progress
-            .learn(&table, &Header { region: table.primary, closed_ms: now_ms, ..Header::default() });
+        let carrier = Header { region: table.primary, closed_ms: now_ms, ..Header::default() };
+        regions.live.progress.learn(&table, &carrier);
         regions.refresh();
         Ok(regions)
     }
@@ -219,11 +264,10 @@ impl Keyspace {
 
     fn active_regions(&self) -> Result<&Regions, CommandError> {
         let regions = self.regions().ok_or(NO_GROUP)?;
-        regions
-            .placement
-            .is_active()
-            .then_some(regions)
-            .ok_or_else(|| refusal("this region is still joining, or was removed"))
+        if !regions.placement.is_active() {
+            return Err(refusal("this region is still joining, or was removed"));
+        }
+        Ok(regions)
     }
 
     /// Changes the table, and sends it in a changeset of its own. Returns the ID of a new region.
@@ -238,74 +282,48 @@ impl Keyspace {
             _ => None,
         };
         let regions = founded.as_ref().map_or_else(|| self.active_regions(), Ok)?;
-        let (progress, is_takeover) = (&regions.live.progress, matches!(change, Change::Takeover(_)));
+        let progress = &regions.live.progress;
+
         if let Change::Add { region, .. } = &change
-            && let Some(member) = progress
-                .table
-                .members
-                .iter()
-                .find(|member| (&member.name, member.cluster) == (&region.name, region.cluster))
-            && progress.peers[&member.id].received.0 == 0
+            && let Some(id) = progress.unstarted_member(region)
         {
             // It repeats an interrupted copy.
-            return Ok(member.id);
+            return Ok(id);
         }
+
+        // Nothing has changed before this succeeds, so a refused change founds no group.
+        let is_takeover = matches!(change, Change::Takeover(_));
         let (table, added) = progress.changed_table(regions.core.me, change)?;
+
         if let Some(mut founded) = founded {
             founded.follows_merge_rules = self.level().follows_merge_rules;
             self.observers.regions = Some(Box::new(founded));
             self.meta.sessions.take_last_dropped();
         }
-        if is_takeover && !is_injected(Bug::TakeoverReusesTokens) {
-            self.skip_tokens_of_lost_region();
+        if is_takeover {
+            self.skip_tokens_at_takeover();
+            self.fork_sessions_at_takeover();
         }
-        if is_takeover && self.level().follows_merge_rules {
-            // Clients retry void requests, which the replay of the lost writes must then skip.
-            self.meta.sessions.begin_fork(self.meta.last_token, true);
-        }
+
         let regions = self.observers.regions.as_mut().ok_or(NO_GROUP)?;
-        (regions.live.progress.table, regions.core.has_config_changed) = (table, true);
+        regions.live.progress.table = table;
+        regions.core.has_config_changed = true;
         regions.table_changed();
         self.close_changeset();
         Ok(added)
     }
 
-    /// Stops this region for good. Its changesets after `last` are void.
-    pub(super) fn accept_removal(
-        &mut self,
-        identity: (u64, RegionId),
-        last: u64,
-    ) -> Result<(), CommandError> {
-        self.regions().filter(|regions| regions.identity() == identity).ok_or(NO_GROUP)?;
-        self.close_changeset();
-        self.install_next(usize::MAX);
-        let is_open = |regions: &&mut Box<Regions>| {
-            // A removed region gives up listing its void writes if it lacks some.
-            regions.exchanges()
-                || (regions.has_forked() || regions.is_removed() && last == LAST_UNKNOWN)
-                    && regions.follows_merge_rules
-        };
-        let regions = self.observers.regions.as_mut().filter(is_open).ok_or(NO_GROUP)?;
-        if matches!(regions.core.phase, Phase::Active) {
-            regions.at_removal = Some(Box::new((regions.live.keys.clone(), regions.checkpoint.clone())));
-        }
-        regions.core.phase = Phase::Removed { next_void: last.saturating_add(1) };
-        regions.discarded.extend(regions.checkpoint.take().into_iter().chain(regions.rebuild.take()));
-        regions.discarded.push(crate::state::regions::MergeState {
-            keys: std::mem::take(&mut regions.live.keys),
-            ..Default::default()
-        });
-        self.refresh_regions();
-        Ok(())
+    /// A lost region may still issue fencing tokens, which must be lower than the new ones (R157).
+    fn skip_tokens_at_takeover(&mut self) {
+        inject!(TakeoverReusesTokens => return);
+        self.skip_tokens_of_lost_region();
     }
 
-    /// Called in the first entry of a timeline. It may lack changesets that this region has sent or confirmed
-    /// (R206).
-    pub(crate) fn end_membership_at_fork(&mut self) {
-        let member =
-            self.regions().filter(|regions| regions.exchanges() && !is_injected(Bug::ForkedRegionServes));
-        if let Some(identity) = member.map(|regions| regions.identity()) {
-            self.accept_removal(identity, LAST_UNKNOWN).expect("the region is active");
+    /// Clients retry void requests, which the replay of the lost writes must then skip. From cluster version
+    /// 8 on.
+    fn fork_sessions_at_takeover(&mut self) {
+        if self.level().follows_merge_rules {
+            self.meta.sessions.begin_fork(self.meta.last_token, true);
         }
     }
 
@@ -313,96 +331,61 @@ impl Keyspace {
     /// number of jobs with CALL.
     #[must_use]
     pub fn stopped_by(&self, change: &Change) -> Vec<String> {
-        const JOBS_MAX: usize = 20_000;
         let Some(regions) = self.regions() else { return Vec::new() };
-        let (old, progress) = (&regions.live.progress.table, &regions.live.progress);
+        let progress = &regions.live.progress;
         let Ok((new, _)) = progress.changed_table(regions.me(), change.clone()) else { return Vec::new() };
-        let home = |table: &Table, key: &[u8]| {
-            let writers = table.rules.writers(key);
-            table.members.iter().map(|member| member.id).find(|id| writers == RegionSet::of([*id]))
-        };
-        let place =
-            |db: usize, key: &[u8]| format!("{} in database {db}", key[..key.len().min(100)].escape_ascii());
+
         let mut stopped = Vec::new();
         for capture in Capture::all(&self.meta).iter() {
-            let (before, after) = (home(old, &capture.key), home(&new, &capture.key));
-            if before.is_some() && (after.is_none() || after != before && !regions.follows_merge_rules) {
-                stopped.push(format!("the capture into {}", place(capture.db, &capture.key)));
+            let Some(before) = progress.table.home_of(&capture.key) else { continue };
+            let after = new.home_of(&capture.key);
+            // At cluster version 7, only the home has the setting of a capture.
+            let goes_on = if regions.follows_merge_rules { after.is_some() } else { after == Some(before) };
+            if !goes_on {
+                stopped.push(format!("the capture into {}", describe_key(capture.db, &capture.key)));
             }
         }
-        let placements = [old, &new].map(|table| Placement { table: table.clone(), ..Placement::default() });
-        let mut budget = JOBS_MAX;
-        for (db, key) in self.timers.keys() {
-            let (Some(queue), Some(before)) = (self.queue(*db, key), home(old, key)) else { continue };
-            let Some(after) = home(&new, key) else {
-                stopped.push(format!("the queue {}", place(*db, key)));
-                continue;
-            };
-            let loses_keys = |job: &&Job| {
-                let words = self.job_args(&job.task.text);
-                let args = Vec::from_iter(words.iter().map(Vec::as_slice));
-                let scopes = resolve_any(&args)
-                    .map(|command| placements.each_ref().map(|it| it.scope(command, &args)));
-                scopes.is_some_and(|[old, new]| old.regions.contains(before) && !new.regions.contains(after))
-            };
-            let jobs = queue.jobs_from(0).filter(|job| job.task.caller.is_some() && !job.is_finished());
-            if let Some(job) = jobs.take(budget).inspect(|_| budget -= 1).find(loses_keys) {
-                stopped.push(format!("the job {} of the queue {}", job.id().escape_ascii(), place(*db, key)));
-            }
-        }
-        stopped.extend(
-            (budget == 0).then(|| format!("perhaps jobs beyond the {JOBS_MAX} with CALL that were checked")),
-        );
+
+        self.list_stopped_jobs(&progress.table, &new, &mut stopped);
         stopped
     }
 
-    /// Lists the effects of void changesets as conflicts (R160).
-    pub(super) fn list_void_writes(
-        &mut self,
-        changesets: impl Iterator<Item = Changeset>,
-    ) -> Result<(), CommandError> {
-        let Regions { core, live, conflicts, follows_merge_rules, .. } =
-            self.observers.regions.as_deref_mut().ok_or(NO_GROUP)?;
-        let Phase::Removed { next_void } = &mut core.phase else { return Err(NO_GROUP) };
-        for changeset in changesets {
-            if (changeset.region(), changeset.number()) != (core.me, *next_void) {
-                continue;
-            }
-            *next_void += 1;
-            let Some(body) = live.buffers.complete(&changeset) else { continue };
-            let origin = std::sync::Arc::new(Origin { region: core.me, ..Origin::default() });
-            for (db, key, time_ms, bytes) in parse_body(&body).1.filter(|(db, ..)| *db != NOTE_DB) {
-                let loser = Effect { origin: origin.clone(), time_ms, bytes: SmallBytes::new(bytes) };
-                conflicts.add(
-                    Conflict {
-                        db,
-                        key: Key::new(key),
-                        reason: Reason::Void,
-                        loser,
-                        writes: 1,
-                        value: LostValue::None,
-                        winner: None,
-                    },
-                    *follows_merge_rules,
-                );
-            }
-        }
-        Ok(())
-    }
+    /// Lists each queue that loses its home, or else its first job whose keys the new home cannot write.
+    fn list_stopped_jobs(&self, old: &Table, new: &Table, stopped: &mut Vec<String>) {
+        const JOBS_MAX: usize = 20_000;
+        let old_placement = Placement { table: old.clone(), ..Placement::default() };
+        let new_placement = Placement { table: new.clone(), ..Placement::default() };
 
-    pub(super) fn leave_group(&mut self) -> Result<(), CommandError> {
-        let regions = self.regions().ok_or(NO_GROUP)?;
-        if matches!(regions.core.phase, Phase::Active)
-            && regions.live.progress.table.members.iter().any(|member| member.id != regions.core.me)
-        {
-            return Err(refusal(
-                "this region is a member of a group with other regions: remove it, or them, first",
-            ));
+        let mut budget = JOBS_MAX;
+        for (db, key) in self.timers.keys() {
+            let Some(queue) = self.queue(*db, key) else { continue };
+            let Some(before) = old.home_of(key) else { continue };
+            let Some(after) = new.home_of(key) else {
+                stopped.push(format!("the queue {}", describe_key(*db, key)));
+                continue;
+            };
+
+            let loses_keys = |job: &Job| {
+                let words = self.job_args(&job.task.text);
+                let args = Vec::from_iter(words.iter().map(Vec::as_slice));
+                resolve_any(&args).is_some_and(|command| {
+                    old_placement.scope(command, &args).regions.contains(before)
+                        && !new_placement.scope(command, &args).regions.contains(after)
+                })
+            };
+            let jobs = queue.jobs_from(0).filter(|job| job.task.caller.is_some() && !job.is_finished());
+            for job in jobs.take(budget) {
+                budget -= 1;
+                if loses_keys(job) {
+                    let queue = describe_key(*db, key);
+                    stopped.push(format!("the job {} of the queue {queue}", job.id().escape_ascii()));
+                    break;
+                }
+            }
         }
-        if regions.is_joining() {
-            self.unrecorded(Self::flush_all);
+
+        if budget == 0 {
+            stopped.push(format!("perhaps jobs beyond the {JOBS_MAX} with CALL that were checked"));
         }
-        self.forget_regions();
-        Ok(())
     }
 }

@@ -6,13 +6,15 @@
 //! | module | contents |
 //! |---|---|
 //! | `access` | in which region a command may run |
-//! | `record`, `translate`, `modules` | deriving the effects of a command |
+//! | `record`, `translate` | deriving the effects of a command |
 //! | `charges` | the memory and the work of those effects |
-//! | `exchange` | closing changesets, applying those of other regions, detaching and rebuilding |
+//! | `exchange` | the log entry that closes a changeset, applies those of other regions, and folds |
+//! | `merge` | applying a changeset to the histories; detaching and rebuilding |
 //! | `install` | giving keys their merged values |
 //! | `notes` | messages, ONCE results and captures |
 //! | `plan` | what the leader puts into the next exchange |
-//! | `membership` | changes of the region table; the end of a removed region |
+//! | `membership` | changes of the region table |
+//! | `removal` | the end of a membership |
 //! | `config` | the table, the users and the functions in a changeset |
 //! | `copy` | the first copy of a new region |
 //! | `void` | the writes of a removed region as commands |
@@ -26,10 +28,11 @@ mod copy;
 mod exchange;
 mod install;
 mod membership;
-mod modules;
+mod merge;
 mod notes;
 mod plan;
 mod record;
+mod removal;
 mod status;
 mod translate;
 pub(crate) mod void;
@@ -119,11 +122,9 @@ impl Keyspace {
     pub fn forget_regions(&mut self) {
         self.finish_merge();
         if let Some(regions) = self.observers.regions.take() {
-            [regions.live]
-                .into_iter()
-                .chain(regions.checkpoint)
-                .chain(regions.rebuild)
-                .for_each(|state| self.discard_state(state));
+            for state in [regions.live].into_iter().chain(regions.checkpoint).chain(regions.rebuild) {
+                self.discard_state(state);
+            }
             self.timers.all_keys_changed();
         }
     }
@@ -133,9 +134,13 @@ impl WriteCtx<'_> {
     /// Executes [`COMMAND`], and returns its reply.
     pub(crate) fn region_request(&mut self) -> Result<u64, CommandError> {
         let request = from_bytes(self.arg(1)).map_err(|_| CommandError::SYNTAX)?;
-        let (keyspace, rest) = (&mut *self.keyspace, &self.args[2..]);
+        let keyspace = &mut *self.keyspace;
+        let rest = &self.args[2..];
+
+        // A changeset that is damaged or too new is skipped, like any other that does not fit the state.
         let level = keyspace.level().level;
         let changesets = rest.iter().filter_map(|bytes| Changeset::decode(bytes, level).ok());
+
         match request {
             Request::Exchange(exchange) => keyspace.exchange(&exchange, changesets)?,
             Request::Change(change) => return keyspace.change_table(change).map(u64::from),

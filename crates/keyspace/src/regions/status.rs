@@ -1,12 +1,12 @@
 //! What operators and the node see of the region state.
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use crate::state::regions::changeset::number_in;
 use crate::state::regions::conflicts::Reason;
 use crate::state::regions::progress::{Peer, Presence};
 use crate::state::regions::table::{RegionId, RegionSet};
-use crate::state::regions::{Link, LinkState, Phase, Regions};
+use crate::state::regions::{Link, LinkState, NEXT_VOID_UNKNOWN, Phase, Regions};
 
 /// A member, or a removed region whose last changesets are not agreed on yet.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ impl Regions {
     /// The regions, in the order in which they have joined.
     #[must_use]
     pub fn reports(&self) -> Vec<RegionReport> {
-        let (progress, me) = (&self.live.progress, self.core.me);
+        let progress = &self.live.progress;
         let unknown_to_clients = self
             .rebuild
             .iter()
@@ -130,7 +130,14 @@ impl Regions {
             .iter()
             .chain(unknown_to_clients)
             .filter(|(_, peer)| peer.presence != Presence::Gone);
-        let reports = peers.map(|(&id, peer)| RegionReport {
+        peers.map(|(&id, peer)| self.report(id, peer)).collect()
+    }
+
+    fn report(&self, id: RegionId, peer: &Peer) -> RegionReport {
+        let me = self.core.me;
+        let progress = &self.live.progress;
+
+        RegionReport {
             id,
             name: peer.name.clone(),
             role: match progress.table.member(id) {
@@ -149,8 +156,7 @@ impl Regions {
                 .iter()
                 .filter_map(|reason| self.conflicts.totals.by_cause.get(&(id, *reason)))
                 .sum(),
-        });
-        reports.collect()
+        }
     }
 
     /// The prefixes with the names of their writers, sorted by prefix.
@@ -228,7 +234,7 @@ impl Regions {
     /// the others have.
     #[must_use]
     pub fn has_forked(&self) -> bool {
-        matches!(self.core.phase, Phase::Removed { next_void: u64::MAX })
+        matches!(self.core.phase, Phase::Removed { next_void: NEXT_VOID_UNKNOWN })
     }
 
     /// Whether a rebuild is in progress.
@@ -246,8 +252,8 @@ impl Regions {
     /// Whether the leader cannot ask some member, or has not merged its writes.
     #[must_use]
     pub fn is_partitioned(&self) -> bool {
-        (self.checkpoint.is_some() || self.core.links.keys().any(|region| self.is_cut(*region)))
-            && !is_injected(Bug::EvictsWithoutAsking)
+        inject!(EvictsWithoutAsking => return false);
+        self.checkpoint.is_some() || self.core.links.keys().any(|region| self.is_cut(*region))
     }
 
     /// Whether the writes of another member arrive several seconds late. Its changesets then take memory for
@@ -284,9 +290,10 @@ impl Regions {
     /// addresses.
     #[must_use]
     pub fn former_members(&self) -> Vec<(RegionId, String, Vec<String>)> {
+        const REMEMBERED_MS: u64 = 30 * 86_400_000;
         let progress = &self.live.progress;
         let all = progress.peers.iter().filter(|(_, peer)| {
-            peer.last.closed_ms + 30 * 86_400_000 > progress.point_ms
+            peer.last.closed_ms + REMEMBERED_MS > progress.point_ms
                 && progress.table.members.iter().all(|member| member.name != peer.name)
         });
         all.map(|(region, peer)| (*region, peer.name.clone(), peer.last.addresses.clone())).collect()

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 
 use super::Regions;
@@ -17,7 +17,7 @@ use super::table::RegionId;
 /// end.
 const EXACT_CHANGESETS: usize = 64;
 
-/// See the module.
+/// The keyspace versions before the changesets of each region.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Arrivals {
     /// The version after the last exchange.
@@ -73,8 +73,10 @@ impl Regions {
         if changeset.is_empty() || changeset.number() <= earlier.last_number {
             return;
         }
+
         runs.push(Run { last_number: changeset.number(), version_before: self.arrivals.exchanged_version });
 
+        // The runs are bounded. A joined run keeps the earlier version, which is still a lower bound.
         let peers = &self.live.progress.peers;
         if runs.len() > 2 * EXACT_CHANGESETS * (peers.len() + 1) {
             let confirmed = peers.values().map(|peer| first_unseen(runs, number_in(&peer.last.seen, region)));
@@ -104,6 +106,8 @@ impl Regions {
         }
     }
 
+    /// The version before the first changeset of a region beyond `seen`. `None` if there is no such
+    /// changeset.
     fn version_before_unseen_of(&self, region: RegionId, seen: &Vector) -> Option<u64> {
         let unnoted = [self.unnoted_run(region)];
         let runs = self.arrivals.runs.get(&region).map_or(&unnoted[..], Vec::as_slice);
@@ -112,9 +116,8 @@ impl Regions {
 
     /// A version up to which all changes belong to these changesets.
     pub(crate) fn version_before_unseen(&self, seen: &Vector) -> u64 {
-        if is_injected(Bug::ReplayMissesUnseenChangesets) {
-            return self.arrivals.exchanged_version;
-        }
+        inject!(ReplayMissesUnseenChangesets => return self.arrivals.exchanged_version);
+
         let regions = self.live.progress.peers.keys();
         regions
             .filter_map(|region| self.version_before_unseen_of(*region, seen))
@@ -126,6 +129,7 @@ impl Regions {
     pub(crate) fn last_unseen_removal(&self, hash: u64, seen: &Vector) -> u64 {
         let others = self.live.progress.peers.keys().filter(|region| **region != self.core.me);
         match others.filter_map(|region| self.version_before_unseen_of(*region, seen)).min() {
+            // The removals from before the first copy, or before an old snapshot, are not noted.
             Some(0) if self.has_third_region() => self.arrivals.exchanged_version + 1,
             Some(_) => self.arrivals.removals.get(&bucket(hash)).copied().unwrap_or(0),
             None => 0,

@@ -9,12 +9,11 @@
 use std::collections::BTreeMap;
 
 use quorate_data::value::Value;
-use quorate_inject::{Bug, is_injected};
 use quorate_memory::difference;
 
-use super::Regions;
 use super::history::{KeyHistory, KeyId};
 use super::marks::MemberMarks;
+use super::{MergeState, Regions, counted_states};
 use crate::state::storage::database::Database;
 use crate::state::storage::key::Key;
 use crate::state::versions::retention::measure::{VALUE_WORK_MAX, at_least_estimate};
@@ -26,6 +25,11 @@ const WORK_PER_ENTRY: usize = 4096;
 const DEBT_MAX: usize = 1 << 20;
 /// The work of finding the versions of a key.
 const LOOKUP_WORK: usize = 128;
+/// The most work of one comparison during a merge. A merge changes a large value all over, and comparing it
+/// whole would pause clients again and again.
+const MERGE_WORK_MAX: usize = 1 << 16;
+/// Such a partial comparison finds little that is new, so it counts as this much more work.
+const PARTIAL_FACTOR: usize = 8;
 
 /// The counts by hash and database. A clone starts without them.
 #[derive(Debug, Default)]
@@ -40,7 +44,7 @@ pub(crate) struct Bases {
     is_complete: bool,
     /// The large values that the running command has dropped.
     pub(crate) garbage: Vec<Value>,
-    /// The same for marks.
+    /// The large sets of marks that the running command has dropped.
     pub(crate) dropped_marks: Vec<MemberMarks>,
 }
 
@@ -66,7 +70,7 @@ impl Bases {
 
     /// Whether [`Regions::count_bases`] has something to do.
     pub(crate) fn has_work(&self) -> bool {
-        !self.is_complete || self.debt < DEBT_MAX && !self.changed.is_empty()
+        !self.is_complete || (self.debt < DEBT_MAX && !self.changed.is_empty())
     }
 
     /// Called when a merge state is dropped.
@@ -74,58 +78,69 @@ impl Bases {
         self.changed.extend(self.counted.iter().map(|(id, (key, _))| (*id, key.clone())));
     }
 
+    /// Takes the changed keys in turn, so that a busy key cannot keep the others from being counted.
     fn next_changed(&mut self) -> Option<((u64, usize), Key)> {
         let (hash, db) = self.cursor;
-        self.cursor = *self.changed.range((hash, db + 1)..).next().or(self.changed.first_key_value())?.0;
+        let (next, _) = self.changed.range((hash, db + 1)..).next().or(self.changed.first_key_value())?;
+        self.cursor = *next;
         self.changed.remove_entry(&self.cursor)
+    }
+
+    /// Replaces the count of one key by the memory that its large bases do not share with its live value.
+    fn recount<'a>(
+        &mut self,
+        (hash, db): (u64, usize),
+        key: Key,
+        states: impl Iterator<Item = &'a MergeState>,
+        databases: &[Database],
+        is_merging: bool,
+    ) {
+        let id = KeyId { hash, db, key: key.as_bytes() };
+        let histories =
+            states.filter_map(|state| state.keys.get(id)).filter(|history| history.has_large_base());
+        let olds = Vec::from_iter(histories.filter_map(|history| Some(&history.base.as_ref()?.value)));
+
+        let before = self.counted.remove(&(hash, db)).map_or(0, |(_, bytes)| bytes);
+        self.bytes -= before;
+        let Some(oldest) = olds.first() else { return };
+
+        let work_max = if is_merging { MERGE_WORK_MAX } else { VALUE_WORK_MAX };
+        let record = databases.get(db).and_then(|database| database.table.get(hash, id.key));
+        let change = difference(&olds, record.map(|record| &record.value), work_max);
+
+        let is_partial = change.work > work_max;
+        let mut bytes = if is_partial { at_least_estimate(change.released, oldest) } else { change.released };
+        let mut work = change.work;
+        if is_partial && is_merging {
+            // The count approaches the estimate in steps, because that may be far too high.
+            bytes = bytes.min(before + change.released);
+            work *= PARTIAL_FACTOR;
+        }
+
+        self.bytes += bytes;
+        self.debt += LOOKUP_WORK + work;
+        self.counted.insert((hash, db), (key, bytes));
     }
 }
 
 impl Regions {
     /// Compares the changed keys, as far as the entries have allowed.
     pub(crate) fn count_bases(&mut self, databases: &[Database]) {
-        /// A merge changes a large value all over, and comparing it whole would pause clients again and
-        /// again.
-        const MERGE_WORK_MAX: usize = 1 << 16;
-        /// Such a partial comparison finds little that is new, so it counts as this much more work.
-        const PARTIAL_FACTOR: usize = 8;
-        let Self { live, checkpoint, rebuild, installing, bases, .. } = self;
-        let is_merging = rebuild.is_some() || installing.is_some();
-        let work_max = if is_merging { MERGE_WORK_MAX } else { VALUE_WORK_MAX };
-        let others = checkpoint.iter().chain(&*rebuild).filter(|_| !is_injected(Bug::CheckpointCountsAsData));
-        let states = others.chain([&*live]);
-        if !std::mem::replace(&mut bases.is_complete, true) {
-            states
-                .clone()
-                .flat_map(|state| state.keys.iter())
-                .for_each(|(hash, history)| bases.note(*hash, history));
+        let is_merging = self.rebuild.is_some() || self.installing.is_some();
+        let states = counted_states(&self.live, self.checkpoint.as_ref(), self.rebuild.as_ref());
+        let bases = &mut self.bases;
+
+        if !bases.is_complete {
+            bases.is_complete = true;
+            for (hash, history) in states.clone().flat_map(|state| state.keys.iter()) {
+                bases.note(*hash, history);
+            }
         }
+
         while bases.debt < DEBT_MAX
-            && let Some(((hash, db), key)) = bases.next_changed()
+            && let Some((id, key)) = bases.next_changed()
         {
-            let id = KeyId { hash, db, key: key.as_bytes() };
-            let histories = states
-                .clone()
-                .filter_map(|state| state.keys.get(id))
-                .filter(|history| history.has_large_base());
-            let olds = Vec::from_iter(histories.filter_map(|history| Some(&history.base.as_ref()?.value)));
-            let before = bases.counted.remove(&(hash, db)).map_or(0, |(_, bytes)| bytes);
-            bases.bytes -= before;
-            let Some(oldest) = olds.first() else { continue };
-            let record = databases.get(db).and_then(|database| database.table.get(hash, id.key));
-            let change = difference(&olds, record.map(|record| &record.value), work_max);
-            let bytes = match change.work > work_max {
-                // The count approaches the estimate in steps, because that may be far too high.
-                true if is_merging => {
-                    at_least_estimate(change.released, oldest).min(before + change.released)
-                }
-                true => at_least_estimate(change.released, oldest),
-                false => change.released,
-            };
-            let factor = if is_merging && change.work > work_max { PARTIAL_FACTOR } else { 1 };
-            (bases.bytes, bases.debt) =
-                (bases.bytes + bytes, bases.debt + LOOKUP_WORK + factor * change.work);
-            bases.counted.insert((hash, db), (key, bytes));
+            bases.recount(id, key, states.clone(), databases, is_merging);
         }
     }
 }

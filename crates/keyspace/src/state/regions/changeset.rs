@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_array, take_bytes, take_varint};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -95,6 +95,8 @@ pub(crate) fn from_bytes<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, D
 
 impl Changeset {
     pub(crate) fn new(level: u16, header: Header, body: &[u8]) -> Self {
+        debug_assert!(body.len() <= PART_BYTES_MAX, "a large body is cut into parts");
+
         let mut bytes = level.to_le_bytes().to_vec();
         put_bytes(&mut bytes, &to_bytes(&header));
         let body_at = bytes.len();
@@ -113,10 +115,14 @@ impl Changeset {
         if xxh3_64(rest).to_le_bytes() != *checksum {
             return Err(ChangesetError::Damaged);
         }
+
         let needed = u16::from_le_bytes(take_array(&mut rest)?);
-        if needed > level && !is_injected(Bug::NewerChangesetApplied) {
+        let mut is_newer = needed > level;
+        inject!(NewerChangesetApplied => is_newer = false);
+        if is_newer {
             return Err(ChangesetError::Newer(needed));
         }
+
         let header = Arc::new(from_bytes(take_bytes(&mut rest)?)?);
         Ok(Self { header, bytes: bytes.into(), body_at: bytes.len() - CHECKSUM_BYTES - rest.len() })
     }
@@ -163,6 +169,7 @@ impl Changeset {
 
     /// Whether it only reports the time and the progress of its region.
     pub(crate) fn is_empty(&self) -> bool {
+        // The one byte is the length of an empty configuration.
         self.body().len() <= 1
     }
 }
@@ -181,7 +188,9 @@ pub(crate) fn remove_effects(out: &mut Vec<u8>, db: usize, key: &[u8], time_ms: 
         let place = (take_varint(rest)?, take_bytes(rest)?, take_varint(rest)?);
         take_bytes(rest).map(|_| place == (db as u64, key, time_ms))
     };
-    let (mut start, mut kept) = (0, 0);
+
+    let mut start = 0;
+    let mut kept = 0;
     while start < out.len() {
         let mut rest = &out[start..];
         let is_removed = is_removed(&mut rest).expect("this region has written the effects");

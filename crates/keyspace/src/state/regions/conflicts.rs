@@ -37,7 +37,12 @@ impl Reason {
     /// The word in replies and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
-        ["overwritten", "refused", "expires", "void"][self as usize]
+        match self {
+            Self::Overwritten => "overwritten",
+            Self::Refused => "refused",
+            Self::Expires => "expires",
+            Self::Void => "void",
+        }
     }
 }
 
@@ -87,7 +92,7 @@ impl Conflict {
 pub(crate) struct Totals {
     /// All conflicts so far, which is also the ID of the newest.
     pub(crate) count: u64,
-    /// The same, by the loser's region and the reason.
+    /// All conflicts so far, by the loser's region and the reason.
     pub(crate) by_cause: BTreeMap<(RegionId, Reason), u64>,
     /// `region-conflicts-max`.
     pub(crate) len_max: u64,
@@ -104,16 +109,30 @@ pub(crate) struct Conflicts {
 }
 
 impl Conflicts {
+    /// Counts and appends a conflict. Those that exceed the limits move to [`Self::evicted`], so none is
+    /// lost.
     pub(crate) fn add(&mut self, conflict: Conflict, follows_merge_rules: bool) {
-        let len_max = if follows_merge_rules { self.totals.len_max as usize } else { 0 };
-        let bytes_max = BYTES_MAX.max(len_max.saturating_mul(BYTES_PER_CONFLICT));
+        debug_assert!(
+            conflict.winner.as_ref().is_none_or(|winner| winner.region() != conflict.loser.region()),
+            "the writes of one region do not conflict with each other"
+        );
+
         self.totals.count += 1;
         *self.totals.by_cause.entry((conflict.loser.region(), conflict.reason)).or_default() += 1;
         self.restore(conflict);
+
+        let bytes_max = if follows_merge_rules { self.bytes_max() } else { BYTES_MAX };
         while self.list.len() > 1 && (self.list.len() as u64 > self.totals.len_max || self.bytes > bytes_max)
         {
-            self.evicted.extend(self.list.remove(0).inspect(|oldest| self.bytes -= oldest.bytes()));
+            if let Some(oldest) = self.list.remove(0) {
+                self.bytes -= oldest.bytes();
+                self.evicted.push(oldest);
+            }
         }
+    }
+
+    fn bytes_max(&self) -> usize {
+        BYTES_MAX.max((self.totals.len_max as usize).saturating_mul(BYTES_PER_CONFLICT))
     }
 
     /// The approximate memory of the list.

@@ -7,13 +7,16 @@ use quorate_data::types::json::{Change, Document};
 use quorate_data::varint::{put_bytes, take_bytes};
 
 use super::effect::{Args, Op};
+use super::operands::Operands;
 
+/// The path that has these member names.
 pub(crate) fn encode_path(names: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut path = Vec::new();
     names.iter().for_each(|name| put_bytes(&mut path, name.as_ref()));
     path
 }
 
+/// The member names of a path.
 pub(crate) fn names_of(mut path: &[u8]) -> Args<'_> {
     std::iter::from_fn(|| take_bytes(&mut path).ok()).collect()
 }
@@ -28,17 +31,24 @@ pub(super) fn ancestors(path: &[u8]) -> Args<'_> {
     std::iter::from_fn(next).collect()
 }
 
-pub(super) fn run(op: Op, args: &[&[u8]], document: &mut Document) -> Option<()> {
-    let (path, operands) = args.split_first()?;
-    let operand = || Document::parse(operands.first()?).ok();
-    let change = match op {
-        Op::JsonSet if path.is_empty() => return operand().map(|new| *document = new),
-        Op::JsonSet => Change::Set(operand()?),
-        Op::JsonDel => Change::Delete,
-        Op::JsonObject => Change::Object,
-        Op::JsonIncrBy => Change::Increment(operand()?),
-        Op::JsonAppendText => Change::AppendText(operand()?),
-        Op::JsonAppend => Change::Append(Document::parse_elements(operands).ok()?),
+/// Returns `None` if the effect fails in this place.
+pub(super) fn run(op: Op, operands: Operands<'_, '_>, document: &mut Document) -> Option<()> {
+    let path = operands.name()?;
+    let parse = |text: Option<&[u8]>| Document::parse(text?).ok();
+
+    let change = match (op, operands) {
+        (Op::JsonSet, Operands::Json { path: [], value, .. }) => {
+            *document = parse(value)?;
+            return Some(());
+        }
+        (Op::JsonSet, Operands::Json { value, .. }) => Change::Set(parse(value)?),
+        (Op::JsonDel, _) => Change::Delete,
+        (Op::JsonObject, _) => Change::Object,
+        (Op::JsonIncrBy, Operands::Json { value, .. }) => Change::Increment(parse(value)?),
+        (Op::JsonAppendText, Operands::Json { value, .. }) => Change::AppendText(parse(value)?),
+        (_, Operands::JsonAppend { elements, .. }) => {
+            Change::Append(Document::parse_elements(elements).ok()?)
+        }
         _ => return None,
     };
     document.apply(&names_of(path), &change).then_some(())

@@ -1,28 +1,27 @@
 //! Effects: what a write has done to one key, in a form that any region can run on any value.
 //!
 //! An effect is its operation (1 byte), the key's expiry time after the write, and byte strings as arguments.
-//! The highest bits of the operation are [`CONDITIONAL`] and [`NOT_REPLAYED`].
+//! The highest bits of the operation are [`CONDITIONAL`] and [`NOT_REPLAYED`]. [`Operands`] names the
+//! arguments.
 
 use std::sync::Arc;
 
-use quorate_data::encodings::EncodingRules;
-use quorate_data::number::{I64_TEXT_BYTES_MAX, parse_i64};
 use quorate_data::rdb::{self, Version};
 use quorate_data::small_bytes::SmallBytes;
-use quorate_data::types::json::path_text;
 use quorate_data::types::stream::StreamId;
 use quorate_data::value::Value;
 use quorate_data::varint::{put_bytes, put_varint, take_bytes, take_varint};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::changeset::{Vector, number_in};
-use super::documents::names_of;
-use super::filters::command_args;
+use super::operands::{Member, Operands};
 use super::table::RegionId;
 use crate::state::observers::events::NotifyFlags;
-use crate::state::snapshots::contents::take_whole;
+
+/// A TTL still refreshes an earlier one if its duration is longer by this much.
+const REFRESH_TOLERANCE_MS: u64 = 1000;
 
 /// Defines [`Op`] with the command and the notification class of each operation.
 macro_rules! ops {
@@ -33,8 +32,15 @@ macro_rules! ops {
             $($(#[$doc])* $name,)*
         }
 
-        const OPS: &[(Op, &str, NotifyFlags)] = &[$((Op::$name, $command, NotifyFlags::$class),)*];
+        const OPS: &[Row] = &[$(Row { op: Op::$name, command: $command, class: NotifyFlags::$class },)*];
     };
+}
+
+/// The properties of an operation.
+struct Row {
+    op: Op,
+    command: &'static str,
+    class: NotifyFlags,
 }
 
 ops! {
@@ -53,7 +59,7 @@ ops! {
     /// Bit offset, number of bits, and those bits as an `i64`.
     SetBits "setbit" STRING,
     PfAdd "pfadd" STRING,
-    /// The next six have a member, a value or increment, and the member's expiry time.
+    /// `HSet` to `ZIncrBy` have a member, a value or increment, and the member's expiry time.
     HSet "hset" HASH,
     SAdd "sadd" SET,
     ZAdd "zadd" SORTED_SET,
@@ -63,12 +69,12 @@ ops! {
     HDel "hdel" HASH,
     SRem "srem" SET,
     ZRem "zrem" SORTED_SET,
-    /// A member, an empty string, and the member's expiry time.
+    /// A member, its old expiry time (empty at cluster version 7), and its new one.
     MemberTtl "hpexpireat" GENERIC,
     LPush "lpush" LIST,
     RPush "rpush" LIST,
-    /// The next four name the elements that they have removed from that end (R164). Only cluster version 7
-    /// writes them.
+    /// `LPop`, `RPop`, `LTrim` and `RTrim` name the elements that they have removed from that end (R164).
+    /// Only cluster version 7 writes them.
     LPop "lpop" LIST,
     RPop "rpop" LIST,
     LTrim "ltrim" LIST,
@@ -79,7 +85,7 @@ ops! {
     LSet "lset" LIST,
     /// An ID of 16 bytes, then fields and values.
     XAdd "xadd" STREAM,
-    /// The next two name IDs.
+    /// `XDel` and `XTrim` name IDs.
     XDel "xdel" STREAM,
     XTrim "xtrim" STREAM,
     /// Last ID, entries added, highest deleted ID.
@@ -92,13 +98,13 @@ ops! {
     Queue "qset" GENERIC,
     /// Like `Del`, but no client has asked for it. It and the following ones exist from cluster version 8 on.
     Evict "del" GENERIC,
-    /// The next two are like `ZAdd`, but only raise or lower an existing score.
+    /// `ZMax` and `ZMin` are like `ZAdd`, but only raise or lower an existing score.
     ZMax "zadd" SORTED_SET,
     ZMin "zadd" SORTED_SET,
-    /// The next two name the elements of a pop, which are at or near that end (R164).
+    /// `PopFront` and `PopBack` name the elements of a pop, which are at or near that end (R164).
     PopFront "lpop" LIST,
     PopBack "rpop" LIST,
-    /// The next two name the elements of a trim, which must be at that end.
+    /// `TrimFront` and `TrimBack` name the elements of a trim, which must be at that end.
     TrimFront "ltrim" LIST,
     TrimBack "ltrim" LIST,
     /// The start and the stop of an LTRIM that limits the length: `0 n` or `-n -1`.
@@ -107,9 +113,9 @@ ops! {
     LRem "lrem" LIST,
     /// LSET: the index, the new element, the old one, and the length.
     LReplace "lset" LIST,
-    /// The next six have a path and JSON texts. The first three may have more arguments for the lost-writes
-    /// file: a check after NX or a change by position, or else the SHA-1 of the replaced value, which is
-    /// empty for a scalar.
+    /// `JsonSet` to `JsonAppend` have a path and JSON texts. The first three may have more arguments for the
+    /// lost-writes file: a check after NX or a change by position, or else the SHA-1 of the replaced value,
+    /// which is empty for a scalar.
     JsonSet "json.set" MODULE,
     JsonDel "json.del" MODULE,
     /// Replaces anything but an object by an empty one.
@@ -119,7 +125,7 @@ ops! {
     JsonAppend "json.arrappend" MODULE,
     /// Capacity, error rate and expansion.
     BloomReserve "bf.reserve" MODULE,
-    /// The same, and items.
+    /// Capacity, error rate, expansion, and items.
     BloomAdd "bf.insert" MODULE,
     /// For a homed key: checks or other facts for the lost-writes file, encoded like a path, and a command
     /// without its key.
@@ -144,6 +150,11 @@ impl Op {
         matches!(self, Self::Del | Self::HDel | Self::SRem | Self::ZRem | Self::JsonDel)
     }
 
+    /// Whether it sets or removes the TTL of a key or of a member.
+    pub(crate) fn sets_ttl(self) -> bool {
+        matches!(self, Self::Ttl | Self::MemberTtl)
+    }
+
     /// Whether its first argument is a path in a JSON document.
     pub(crate) fn has_path(self) -> bool {
         use Op::*;
@@ -152,7 +163,12 @@ impl Op {
 
     /// The name of its command, in lower case.
     pub(crate) fn name(self) -> &'static str {
-        OPS[self as usize].1
+        OPS[self as usize].command
+    }
+
+    /// The class of its keyspace notification.
+    pub(super) fn class(self) -> NotifyFlags {
+        OPS[self as usize].class
     }
 }
 
@@ -162,6 +178,7 @@ pub(crate) struct Origin {
     pub(crate) region: RegionId,
     /// The number of its first part.
     pub(crate) number: u64,
+    /// The changesets that its region had applied when it wrote the effect.
     pub(crate) seen: Vector,
 }
 
@@ -185,11 +202,6 @@ pub(crate) fn encode(scratch: &mut Vec<u8>, code: u8, expiry_ms: u64, args: &[&[
     SmallBytes::new(scratch)
 }
 
-/// A number among the arguments; 0 if it is missing or invalid.
-pub(crate) fn number(args: &[&[u8]], at: usize) -> u64 {
-    args.get(at).and_then(|text| parse_i64(text)).unwrap_or(0) as u64
-}
-
 pub(crate) fn stream_id(bytes: &[u8]) -> Option<StreamId> {
     bytes.try_into().ok().map(StreamId::from_bytes)
 }
@@ -200,52 +212,65 @@ pub(crate) fn dump(value: &Value) -> Option<Vec<u8>> {
 }
 
 impl Effect {
-    fn row(&self) -> &'static (Op, &'static str, NotifyFlags) {
+    pub(crate) fn op(&self) -> Op {
         let code = self.bytes.as_bytes().first().map_or(0, |code| code & !(CONDITIONAL | NOT_REPLAYED));
-        OPS.get(usize::from(code)).unwrap_or(&OPS[0])
+        OPS.get(usize::from(code)).map_or(Op::Invalid, |row| row.op)
     }
 
-    /// See [`CONDITIONAL`].
+    /// Whether the write depends on what it has read (R207).
     pub(crate) fn is_conditional(&self) -> bool {
+        inject!(EqualWritesUnlisted => return false);
         self.bytes.as_bytes().first().is_some_and(|code| code & CONDITIONAL != 0)
-            && !is_injected(Bug::EqualWritesUnlisted)
+    }
+
+    /// Whether the lost-writes file repeats it.
+    pub(crate) fn is_replayed(&self) -> bool {
+        self.bytes.as_bytes().first().is_some_and(|code| code & NOT_REPLAYED == 0)
     }
 
     /// Whether it competes with an earlier effect on the same place: it had not seen that, and does not
     /// merely repeat it.
     pub(crate) fn contests(&self, earlier: &Self) -> bool {
-        let is_equal = || match self.op() {
+        !self.saw(earlier) && (self.is_conditional() || !self.repeats(earlier))
+    }
+
+    /// Whether both have the same operation, expiry time and arguments, whatever their flags are.
+    fn repeats(&self, earlier: &Self) -> bool {
+        match self.op() {
             op if op != earlier.op() => false,
-            // The further arguments describe what each has replaced.
+            // Their further arguments describe what each has replaced, and may differ.
             Op::JsonSet | Op::JsonObject => {
-                let ((own_ms, own), (other_ms, other)) = (self.parse(), earlier.parse());
-                own_ms == other_ms && own.get(..2) == other.get(..2)
+                self.expiry_ms() == earlier.expiry_ms() && self.path_and_value() == earlier.path_and_value()
             }
-            _ => self.bytes.as_bytes().get(1..) == earlier.bytes.as_bytes().get(1..),
-        };
-        !self.saw(earlier) && (self.is_conditional() || !is_equal())
+            _ => self.after_code() == earlier.after_code(),
+        }
+    }
+
+    fn path_and_value(&self) -> Option<(&[u8], &[u8])> {
+        match Operands::decode(self.op(), &self.args()) {
+            Operands::Json { path, value: Some(value), .. } => Some((path, value)),
+            _ => None,
+        }
     }
 
     /// Whether both set a TTL with the same end, or this one ends later without a duration that is over a
     /// second longer.
     pub(crate) fn refreshes(&self, earlier: &Self) -> bool {
-        let [new_ms, old_ms] = match (self.op(), earlier.op()) {
-            (Op::Ttl, Op::Ttl) => [self, earlier].map(|effect| effect.parse().0),
-            (Op::MemberTtl, Op::MemberTtl) => [self, earlier].map(|effect| number(&effect.parse().1, 2)),
+        let expiry_of = match (self.op(), earlier.op()) {
+            (Op::Ttl, Op::Ttl) => Self::expiry_ms,
+            (Op::MemberTtl, Op::MemberTtl) => Self::member_expiry_ms,
             _ => return false,
         };
-        new_ms == old_ms
-            || (1..=new_ms).contains(&old_ms)
-                && new_ms - old_ms <= self.time_ms.saturating_sub(earlier.time_ms) + 1000
-    }
+        let new_ms = expiry_of(self);
+        let old_ms = expiry_of(earlier);
+        if new_ms == old_ms {
+            return true;
+        }
 
-    /// See [`NOT_REPLAYED`].
-    pub(crate) fn is_replayed(&self) -> bool {
-        self.bytes.as_bytes().first().is_some_and(|code| code & NOT_REPLAYED == 0)
-    }
-
-    pub(crate) fn op(&self) -> Op {
-        self.row().0
+        // 0 stands for no TTL, which is never a refresh of a TTL, nor refreshed by one.
+        let ends_later = old_ms != 0 && old_ms < new_ms;
+        let elapsed_ms = self.time_ms.saturating_sub(earlier.time_ms);
+        ends_later && new_ms - old_ms <= elapsed_ms + REFRESH_TOLERANCE_MS
     }
 
     pub(crate) fn region(&self) -> RegionId {
@@ -263,101 +288,35 @@ impl Effect {
         self.region() == earlier.region() || earlier.is_in(&self.origin.seen)
     }
 
+    /// Whether a version vector includes its changeset.
     pub(crate) fn is_in(&self, vector: &Vector) -> bool {
         number_in(vector, self.region()) >= self.origin.number
     }
 
     /// The key's expiry time after the write, or 0, and the arguments.
     pub(crate) fn parse(&self) -> (u64, Args<'_>) {
-        let mut rest = self.bytes.as_bytes().get(1..).unwrap_or_default();
+        let mut rest = self.after_code();
         let expiry_ms = take_varint(&mut rest).unwrap_or(0);
         (expiry_ms, std::iter::from_fn(|| take_bytes(&mut rest).ok()).collect())
     }
 
-    /// The keyspace notification that other regions publish for it, if any.
-    pub(crate) fn event(&self) -> Option<(NotifyFlags, &'static str)> {
-        let is_string = || {
-            self.parse().1.first().and_then(|value| value.first())
-                == Some(&quorate_data::collection::kind::STRING)
-        };
-        match *self.row() {
-            (Op::Invalid | Op::XProducer | Op::XGroups | Op::Queue | Op::MemberTtl, ..) => None,
-            (Op::BloomReserve | Op::BloomAdd | Op::Command, ..) => None,
-            (Op::Put, ..) if is_string() => Some((NotifyFlags::STRING, "set")),
-            (Op::Ttl, _, class) if self.parse().0 == 0 => Some((class, "persist")),
-            (Op::ZIncrBy, _, class) => Some((class, "zincr")),
-            (Op::Evict, ..) => Some((NotifyFlags::EVICTED, "evicted")),
-            (_, event, class) => Some((class, event)),
-        }
+    fn after_code(&self) -> &[u8] {
+        self.bytes.as_bytes().get(1..).unwrap_or_default()
     }
 
-    /// Commands that repeat the effect on a list, a string or a key. Unlike [`Self::command_line`], a server
-    /// accepts all of them.
-    pub(crate) fn executable_lines(&self, key: &[u8], rules: &EncodingRules) -> Vec<Vec<Vec<u8>>> {
-        let count: &[u8] = match self.op() {
-            Op::LPop | Op::LTrim | Op::PopFront | Op::TrimFront => b"1",
-            Op::RPop | Op::RTrim | Op::PopBack | Op::TrimBack => b"-1",
-            _ => return vec![self.command_line(key, rules)],
-        };
-        self.parse()
-            .1
-            .iter()
-            .map(|element| [b"LREM", key, count, element].map(<[u8]>::to_vec).into())
-            .collect()
+    /// The key's expiry time after the write, or 0.
+    pub(crate) fn expiry_ms(&self) -> u64 {
+        take_varint(&mut self.after_code()).unwrap_or(0)
     }
 
-    /// The effect as a command line, for people. Pops and trims are followed by the elements that they have
-    /// removed.
-    pub(crate) fn command_line(&self, key: &[u8], rules: &EncodingRules) -> Vec<Vec<u8>> {
-        let ((expiry_ms, args), (op, name, _)) = (self.parse(), *self.row());
-        let (expiry, mut scratch) = (expiry_ms.to_string(), [0; I64_TEXT_BYTES_MAX]);
-        let line = |name: &str, rest: &[&[u8]]| -> Vec<Vec<u8>> {
-            let rest = [key].into_iter().chain(rest.iter().copied()).map(<[u8]>::to_vec);
-            [name.to_ascii_uppercase().into_bytes()].into_iter().chain(rest).collect()
-        };
-        let id_text = |id: &&[u8]| stream_id(id).unwrap_or(StreamId::MIN).to_string().into_bytes();
-        match (op, &args[..]) {
-            (Op::Put, [value]) => match take_whole(value, rules) {
-                Some(Value::String(text)) if expiry_ms == 0 => line("set", &[text.bytes(&mut scratch)]),
-                Some(Value::String(text)) => {
-                    line("set", &[text.bytes(&mut scratch), b"PXAT", expiry.as_bytes()])
-                }
-                value => {
-                    let payload = value.as_ref().and_then(dump).unwrap_or_default();
-                    line(name, &[expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"])
-                }
-            },
-            (Op::Del, _) => line(name, &[]),
-            (Op::Ttl, _) if expiry_ms == 0 => line("persist", &[]),
-            (Op::Ttl, _) => line("pexpireat", &[expiry.as_bytes()]),
-            (Op::SetBits, [offset, b"1", bit]) => line(name, &[offset, bit]),
-            (Op::SetBits, [offset, bits, value]) => line(
-                "bitfield",
-                &[b"SET", &[if *bits == b"64" { b"i" } else { b"u" }, *bits].concat(), offset, value],
-            ),
-            (Op::HSet | Op::HIncrBy | Op::HIncrByFloat, [field, value, _]) => line(name, &[field, value]),
-            (Op::SAdd, [member, ..]) => line(name, &[member]),
-            (Op::ZAdd | Op::ZIncrBy, [member, score, _]) => line(name, &[score, member]),
-            (Op::ZMax, [member, score, _]) => line(name, &[b"GT", score, member]),
-            (Op::ZMin, [member, score, _]) => line(name, &[b"LT", score, member]),
-            (Op::LReplace, [index, element, ..]) => line(name, &[index, element]),
-            (Op::MemberTtl, [member, _, b"0"]) => line("hpersist", &[b"FIELDS", b"1", member]),
-            (Op::MemberTtl, [member, _, ms]) => line(name, &[ms, b"FIELDS", b"1", member]),
-            (Op::XAdd | Op::XProducer, [id, rest @ ..]) => line(name, &[&[&id_text(id)[..]], rest].concat()),
-            (Op::XSetId, [id, ..]) => line(name, &[&id_text(id)]),
-            (Op::XDel | Op::XTrim, ids) => {
-                line("xdel", &[]).into_iter().chain(ids.iter().map(id_text)).collect()
-            }
-            (Op::JsonDel, [path, ..]) => line(name, &[&path_text(&names_of(path))]),
-            (Op::JsonSet | Op::JsonObject, [path, value, ..]) => {
-                line(name, &[&path_text(&names_of(path)), value])
-            }
-            (_, [path, rest @ ..]) if op.has_path() => {
-                line(name, &[&[&path_text(&names_of(path))[..]], rest].concat())
-            }
-            (Op::BloomReserve | Op::BloomAdd, args) => line(name, &command_args(op, args)),
-            (Op::Command, [_, name, rest @ ..]) => line(&String::from_utf8_lossy(name), rest),
-            (_, args) => line(name, args),
-        }
+    /// The arguments, for [`Operands::decode`].
+    pub(crate) fn args(&self) -> Args<'_> {
+        let (_, args) = self.parse();
+        args
+    }
+
+    /// For an effect on a member: the member's expiry time after the write, or 0.
+    pub(crate) fn member_expiry_ms(&self) -> u64 {
+        Member::decode(&self.args()).expiry_ms.unsigned()
     }
 }

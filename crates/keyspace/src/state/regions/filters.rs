@@ -3,7 +3,8 @@
 
 use quorate_data::types::bloom::{Bloom, ItemHash, Settings};
 
-use super::effect::{Op, number};
+use super::effect::Op;
+use super::operands::{FilterSettings, Operands};
 
 /// The capacity, the error rate and the expansion.
 pub(crate) fn settings_of(filter: &Bloom) -> [String; 3] {
@@ -11,10 +12,15 @@ pub(crate) fn settings_of(filter: &Bloom) -> [String; 3] {
     [capacity.to_string(), format!("{error:?}"), expansion.to_string()]
 }
 
-pub(super) fn create(args: &[&[u8]]) -> Option<Bloom> {
-    let error = str::from_utf8(args.get(1)?).ok()?.parse().ok()?;
-    Bloom::new(Settings { capacity: number(args, 0), error, expansion: number(args, 2).try_into().ok()? })
-        .ok()
+/// An empty filter with the writer's settings. `None` if they are invalid.
+pub(super) fn create(operands: Operands<'_, '_>) -> Option<Bloom> {
+    let Operands::Bloom { settings: FilterSettings { capacity, error, expansion }, .. } = operands else {
+        return None;
+    };
+
+    let error = str::from_utf8(error).ok()?.parse().ok()?;
+    let expansion = expansion.unsigned().try_into().ok()?;
+    Bloom::new(Settings { capacity: capacity.unsigned(), error, expansion }).ok()
 }
 
 /// The arguments of the effect's command, after the key.
@@ -27,12 +33,16 @@ pub(crate) fn command_args<'a>(op: Op, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
     }
 }
 
-pub(super) fn run(op: Op, args: &[&[u8]], filter: &mut Bloom) -> Option<()> {
-    let (settings, items) = args.split_at_checked(3)?;
+/// Returns `None` if the effect fails in this place: it reserves a filter that exists with other settings.
+pub(super) fn run(op: Op, operands: Operands<'_, '_>, filter: &mut Bloom) -> Option<()> {
+    let Operands::Bloom { settings, items } = operands else { return None };
+
     // An item that one region has accepted goes into a full filter too. That costs accuracy, but gives no
     // false negative.
     for item in items {
         filter.force(ItemHash::of(item));
     }
-    (op == Op::BloomAdd || settings == settings_of(filter).each_ref().map(String::as_bytes)).then_some(())
+
+    (op == Op::BloomAdd || settings.texts() == settings_of(filter).each_ref().map(String::as_bytes))
+        .then_some(())
 }

@@ -4,7 +4,9 @@
 //! | module | contents |
 //! |---|---|
 //! | `table` | the member regions, and which of them write each prefix |
-//! | `effect`, `run`, `lists`, `documents`, `filters` | the change of one key; its result on a value |
+//! | `effect`, `operands` | the change of one key; its arguments by name |
+//! | `run`, `lists`, `documents`, `filters` | the result of an effect on a value |
+//! | `effect_text` | an effect as a notification or as command lines |
 //! | `note` | messages, ONCE results and captures in a changeset |
 //! | `changeset` | the effects that a region has closed together |
 //! | `progress` | which changesets are applied, and what follows from that |
@@ -25,12 +27,14 @@ pub(crate) mod changeset;
 pub(crate) mod conflicts;
 pub(crate) mod documents;
 pub(crate) mod effect;
+mod effect_text;
 pub(crate) mod filters;
 pub(crate) mod history;
 mod judge;
 pub(crate) mod lists;
 pub(crate) mod marks;
 pub(crate) mod note;
+pub(crate) mod operands;
 pub(crate) mod progress;
 pub(crate) mod recorder;
 pub(crate) mod run;
@@ -42,7 +46,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_data::encodings::EncodingRules;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 
 use arrivals::Arrivals;
@@ -50,7 +54,7 @@ use bases::Bases;
 use changeset::{Changeset, Vector};
 use conflicts::Conflicts;
 use effect::{Effect, Origin};
-use history::{Fold, Histories, KeyHistory, KeyId, Lag};
+use history::{Fold, Histories, KeyHistory, KeyId, Lag, OwnedKeyId};
 use note::PendingNotes;
 use progress::Progress;
 use recorder::{Added, EffectMemory, Recorder};
@@ -71,7 +75,7 @@ pub struct Regions {
     /// values.
     pub(crate) installing: Option<usize>,
     pub(crate) conflicts: Conflicts,
-    /// The flag of the cluster version that has this name; derived.
+    /// False below cluster version 8; derived.
     pub(crate) follows_merge_rules: bool,
     /// Derived from `core` and `live`.
     pub(crate) placement: Arc<Placement>,
@@ -90,8 +94,8 @@ pub struct Regions {
     /// The live histories and the checkpoint at the end of the membership, for the lost-writes file; not
     /// replicated.
     pub(crate) at_removal: Option<Box<(Histories, Option<MergeState>)>>,
-    /// Only for [`Bug::ReplayTearsTransaction`].
-    pub(crate) postponed: Vec<(u64, usize, super::storage::key::Key)>,
+    /// Only for the injected bug `ReplayTearsTransaction`.
+    pub(crate) postponed: Vec<OwnedKeyId>,
 }
 
 /// The part of the state that does not grow with the keys.
@@ -147,6 +151,9 @@ pub(crate) enum Phase {
 /// The last valid changeset of a region whose history has forked, until the other regions have removed it and
 /// told it the number.
 pub const LAST_UNKNOWN: u64 = u64::MAX - 1;
+
+/// The `next_void` of such a region.
+pub(crate) const NEXT_VOID_UNKNOWN: u64 = LAST_UNKNOWN + 1;
 
 /// How the changesets of another region arrive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -204,10 +211,12 @@ pub(crate) struct Buffers {
 impl Buffers {
     /// The whole body that ends with this changeset. `None` if more parts follow.
     pub(crate) fn complete<'a>(&mut self, changeset: &'a Changeset) -> Option<Cow<'a, [u8]>> {
-        let (region, is_partial) = (changeset.region(), changeset.header.is_partial);
+        let region = changeset.region();
+        let is_partial = changeset.header.is_partial;
         if !is_partial && !self.parts.contains_key(&region) {
             return Some(changeset.body().into());
         }
+
         self.parts.entry(region).or_default().extend_from_slice(changeset.body());
         if is_partial { None } else { self.parts.remove(&region).map(Cow::Owned) }
     }
@@ -216,24 +225,37 @@ impl Buffers {
 impl Regions {
     /// Recomputes what is derived from the progress. Returns whether the placement has changed.
     pub(crate) fn refresh(&mut self) -> bool {
-        let (me, progress) = (self.core.me, &self.live.progress);
-        let number = progress.peers.get(&me).map_or(0, |peer| peer.last.number) + 1;
-        self.origin = Arc::new(Origin { region: me, number, seen: progress.applied() });
-        let service = match self.core.phase {
-            Phase::Joining { .. } => Service::Joining,
-            Phase::Active if progress.table.member(me).is_none() => Service::Removed,
-            Phase::Active => Service::Active { is_settled: progress.is_settled(me) },
-            Phase::Removed { next_void: u64::MAX } if self.follows_merge_rules => Service::Forked,
-            Phase::Removed { .. } => Service::Removed,
-        };
-        let (old, routes_sessions) = (&self.placement, self.follows_merge_rules);
-        let has_changed =
-            (old.table.id, old.service, old.routes_sessions) != (progress.table.id, service, routes_sessions);
+        let me = self.core.me;
+        let progress = &self.live.progress;
+        self.origin =
+            Arc::new(Origin { region: me, number: progress.number_of(me) + 1, seen: progress.applied() });
+
+        let service = self.service();
+        let routes_sessions = self.follows_merge_rules;
+        let old = &self.placement;
+        let has_changed = old.table.id != progress.table.id
+            || old.service != service
+            || old.routes_sessions != routes_sessions;
         if has_changed {
             self.placement =
                 Arc::new(Placement { me, table: progress.table.clone(), service, routes_sessions });
         }
         has_changed
+    }
+
+    fn service(&self) -> Service {
+        let me = self.core.me;
+        let progress = &self.live.progress;
+
+        match self.core.phase {
+            Phase::Joining { .. } => Service::Joining,
+            Phase::Active if progress.table.member(me).is_none() => Service::Removed,
+            Phase::Active => Service::Active { is_settled: progress.is_settled(me) },
+            // Cluster version 7 does not tell a fork from a removal.
+            Phase::Removed { .. } if !self.follows_merge_rules => Service::Removed,
+            Phase::Removed { next_void: NEXT_VOID_UNKNOWN } => Service::Forked,
+            Phase::Removed { .. } => Service::Removed,
+        }
     }
 
     /// Changes the history of a key. A key without one is at rest, and `at_rest` returns its value. That
@@ -247,26 +269,36 @@ impl Regions {
         at_rest: impl FnOnce() -> Option<Stored>,
         change: impl FnOnce(&mut KeyHistory, &mut Fold<'_>) -> R,
     ) -> R {
-        let (state, other) = match (target, &mut self.rebuild) {
+        let (state, rebuild_beside) = match (target, &mut self.rebuild) {
             (Target::Rebuild, Some(rebuild)) => (rebuild, None),
             (_, rebuild) => (&mut self.live, rebuild.as_mut()),
         };
-        let checkpoint = self.checkpoint.as_mut().filter(|_| !is_injected(Bug::CheckpointMissesKeys));
-        let drops_keys = self.follows_merge_rules && !is_injected(Bug::DroppedKeyStaysOutdated);
+        let mut checkpoint = self.checkpoint.as_mut();
+        inject!(CheckpointMissesKeys => checkpoint = None);
+        // At cluster version 7, a rebuild drops no history.
+        let mut rebuild_drops_keys = self.follows_merge_rules;
+        inject!(DroppedKeyStaysOutdated => rebuild_drops_keys = false);
+
         let create = || {
             let history = Arc::new(KeyHistory::new(id).with_base(at_rest()));
             // The rebuild may have dropped a history of this key that had effects which clients lack.
-            let in_rebuild = || {
+            let for_rebuild = || {
                 let mut history = history.clone();
-                if drops_keys && history.base.is_none() {
+                if rebuild_drops_keys && history.base.is_none() {
                     Arc::make_mut(&mut history).lag = Lag::Replay;
                 }
                 history
             };
-            checkpoint.into_iter().for_each(|state| state.keys.insert_if_absent(id.hash, &history));
-            other.into_iter().for_each(|state| state.keys.insert_if_absent(id.hash, &in_rebuild()));
-            if target == Target::Rebuild { in_rebuild() } else { history }
+
+            if let Some(checkpoint) = checkpoint {
+                checkpoint.keys.insert_if_absent(id.hash, &history);
+            }
+            if let Some(rebuild) = rebuild_beside {
+                rebuild.keys.insert_if_absent(id.hash, &for_rebuild());
+            }
+            if target == Target::Rebuild { for_rebuild() } else { history }
         };
+
         let mut fold = Fold::new(
             &state.progress,
             rules,
@@ -292,8 +324,11 @@ impl Regions {
         const COMPACT_BYTES_MIN: usize = 8 << 20;
         /// Compaction reads the whole changeset, so it must free at least this fraction.
         const GAIN_DIVISOR: usize = 256;
+
         let mut open = std::mem::take(&mut self.core.open);
-        let (mut freed, mut grown_bytes) = (EffectMemory::default(), 0);
+        let mut freed = EffectMemory::default();
+        let mut grown_bytes = 0;
+
         self.change_history(Target::Live, id, rules, at_rest, |history, fold| {
             for effect in effects {
                 let capacity = history.capacity_bytes();
@@ -306,11 +341,13 @@ impl Regions {
                     freed.in_histories += dropped + capacity - history.capacity_bytes();
                     freed.in_changeset += (len - open.len()) as u64;
                 }
+
                 changeset::put_effect(&mut open, id.db, id.key, &effect);
                 history.push(effect, fold);
                 grown_bytes += history.capacity_bytes().saturating_sub(capacity);
             }
         });
+
         self.core.open = open;
         Added { freed, grown_bytes }
     }
@@ -332,9 +369,18 @@ impl Regions {
     /// The memory of the histories, which eviction cannot free (R172).
     #[must_use]
     pub fn retained_bytes(&self) -> usize {
-        let others =
-            self.checkpoint.iter().chain(&self.rebuild).filter(|_| !is_injected(Bug::CheckpointCountsAsData));
-        others.chain([&self.live]).map(|state| state.keys.bytes() + state.notes.bytes).sum::<usize>()
-            + self.bases.bytes
+        let states = counted_states(&self.live, self.checkpoint.as_ref(), self.rebuild.as_ref());
+        states.map(|state| state.keys.bytes() + state.notes.bytes).sum::<usize>() + self.bases.bytes
     }
+}
+
+/// The merge states whose memory counts as retained, from the oldest on.
+fn counted_states<'a>(
+    live: &'a MergeState,
+    checkpoint: Option<&'a MergeState>,
+    rebuild: Option<&'a MergeState>,
+) -> impl Iterator<Item = &'a MergeState> + Clone {
+    let mut states = [checkpoint, rebuild, Some(live)];
+    inject!(CheckpointCountsAsData => states = [None, None, Some(live)]);
+    states.into_iter().flatten()
 }

@@ -19,7 +19,7 @@ pub(crate) const NOTE_DB: usize = 1 << 16;
 /// The approximate memory of a pending result without its bytes.
 const RESULT_BYTES: usize = 96;
 
-/// See the module.
+/// An item of a changeset that is no effect on a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Note {
     /// A Pub/Sub message.
@@ -37,9 +37,9 @@ pub(crate) enum Note {
     /// This many effects before it are those of one command, script or transaction that has written a JSON
     /// document.
     Transaction(usize),
-    /// From cluster version 9 on, the same for any command, script or transaction. If it has decided on data,
-    /// `reads` has the keys that it has used and not written. A key in [`NOTE_DB`] stands for keys that it
-    /// has read without naming them.
+    /// From cluster version 9 on: the number of effects before it that are those of one command, script or
+    /// transaction. If that has decided on data, `reads` has the keys that it has used and not written. A key
+    /// in [`NOTE_DB`] stands for keys that it has read without naming them.
     Write { effects: usize, reads: Option<Vec<DbKey>> },
 }
 
@@ -55,7 +55,10 @@ pub(crate) struct Executed {
 impl Note {
     /// Appends it to the body of a changeset.
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
-        [NOTE_DB as u64, 0, 0].into_iter().for_each(|number| put_varint(out, number));
+        // The database, the key and the time of an effect.
+        put_varint(out, NOTE_DB as u64);
+        put_bytes(out, b"");
+        put_varint(out, 0);
         put_bytes(out, &to_bytes(self));
     }
 }
@@ -81,21 +84,31 @@ impl PendingNotes {
             }
             Ok(Note::Capture { name, .. }) => _ = self.captures.remove(&name),
             Ok(Note::Session { token, request: Some(Executed { n, .. }), .. }) if is_new => {
-                let at = self.results.position(|(id, _)| *id <= (token, n));
-                self.results.insert(at, ((token, n), SmallBytes::new(bytes)));
-                self.bytes += RESULT_BYTES + bytes.len();
-                let last = self.results.get(self.results.position(|(id, _)| id.0 <= token) - 1);
-                let newest = last.map_or(n, |(id, _)| id.1);
-                self.drop_results(token, |other| other.saturating_add(WINDOW) <= newest);
+                self.add_result(token, n, bytes);
             }
             _ => {}
         }
     }
 
+    /// Adds the result of request `n` of a session, and drops those that have left its window.
+    fn add_result(&mut self, token: u64, n: u64, bytes: &[u8]) {
+        let at = self.results.position(|(id, _)| *id <= (token, n));
+        self.results.insert(at, ((token, n), SmallBytes::new(bytes)));
+        self.bytes += RESULT_BYTES + bytes.len();
+
+        let end = self.results.position(|((session, _), _)| *session <= token);
+        let newest = self.results.get(end - 1).map_or(n, |((_, newest), _)| *newest);
+        debug_assert!(newest >= n, "the results of a session are sorted");
+        self.drop_results(token, |other| other.saturating_add(WINDOW) <= newest);
+    }
+
     /// Drops the first results of a session, while `is_old` accepts their numbers.
     fn drop_results(&mut self, token: u64, is_old: impl Fn(u64) -> bool) {
-        let first = self.results.position(|(id, _)| id.0 < token);
-        while let Some((_, note)) = self.results.get(first).filter(|(id, _)| id.0 == token && is_old(id.1)) {
+        let first = self.results.position(|((session, _), _)| *session < token);
+        while let Some(((session, n), note)) = self.results.get(first)
+            && *session == token
+            && is_old(*n)
+        {
             self.bytes -= RESULT_BYTES + note.as_bytes().len();
             self.results.remove(first);
         }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_data::level::{behaviour, is_known};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 
 use super::changeset::{Changeset, Header, Vector, number_in};
@@ -55,30 +55,46 @@ pub(crate) struct Pause {
 }
 
 impl Peer {
+    /// The number of its last changeset or part.
+    pub(crate) fn received_number(&self) -> u64 {
+        let (number, _) = self.received;
+        number
+    }
+
     /// Whether a changeset with this number and closing time belongs to another history of the region.
-    /// Closing times never decrease.
     pub(crate) fn contradicts(&self, (number, closed_ms): (u64, u64)) -> bool {
-        let pauses = self.pauses.iter().filter(|_| !is_injected(Bug::PausesIgnored));
-        let ends = |pause: &Pause| {
-            [(pause.number - 1, pause.closed_ms - pause.length_ms), (pause.number, pause.closed_ms)]
+        // The number 0 is no changeset.
+        if number == 0 || self.last.number == 0 {
+            return false;
+        }
+
+        // Within one history, closing times never decrease.
+        let is_out_of_order = |known_number: u64, known_ms: u64| {
+            (known_number <= number && known_ms > closed_ms)
+                || (known_number >= number && known_ms < closed_ms)
         };
-        let mut known = pauses.flat_map(ends).chain([(self.last.number, self.last.closed_ms)]);
-        number.min(self.last.number) > 0
-            && known.any(|(at, ms)| at <= number && ms > closed_ms || at >= number && ms < closed_ms)
+        let mut pauses = self.pauses.as_slice();
+        inject!(PausesIgnored => pauses = &[]);
+        let contradicts_pause = |pause: &Pause| {
+            let before = is_out_of_order(pause.number - 1, pause.closed_ms - pause.length_ms);
+            before || is_out_of_order(pause.number, pause.closed_ms)
+        };
+
+        pauses.iter().any(contradicts_pause) || is_out_of_order(self.last.number, self.last.closed_ms)
     }
 
     /// Called with the header of the next whole changeset.
     fn note_pause(&mut self, next: &Header) {
         let length_ms = next.closed_ms.saturating_sub(self.last.closed_ms);
-        if length_ms > PAUSE_MS {
-            if self.pauses.len() >= PAUSES_MAX {
-                self.pauses.remove(
-                    self.pauses.iter().position(|pause| pause.length_ms < LONG_PAUSE_MS).unwrap_or(0),
-                );
-            }
-            let (number, closed_ms) = (self.last.number + 1, next.closed_ms);
-            self.pauses.push(Pause { number, closed_ms, length_ms });
+        if length_ms <= PAUSE_MS {
+            return;
         }
+
+        if self.pauses.len() >= PAUSES_MAX {
+            let oldest_short = self.pauses.iter().position(|pause| pause.length_ms < LONG_PAUSE_MS);
+            self.pauses.remove(oldest_short.unwrap_or(0));
+        }
+        self.pauses.push(Pause { number: self.last.number + 1, closed_ms: next.closed_ms, length_ms });
     }
 }
 
@@ -103,6 +119,7 @@ impl Progress {
         self.peers.iter().map(|(region, peer)| (*region, peer.last.number)).collect()
     }
 
+    /// The last whole changeset of a region that is applied, or 0.
     pub(crate) fn number_of(&self, region: RegionId) -> u64 {
         self.peers.get(&region).map_or(0, |peer| peer.last.number)
     }
@@ -120,13 +137,14 @@ impl Progress {
         let of_deleter = |region| {
             if region == deletion.region { deletion.number } else { number_in(&deletion.seen, region) }
         };
+
         self.attached().any(|(other, last)| {
             let of_other = |region| if region == other { last.number } else { number_in(&last.seen, region) };
-            of_other(deletion.region) < deletion.number
-                && self
-                    .peers
-                    .keys()
-                    .any(|region| of_other(*region).min(of_deleter(*region)) > checkpoint.number_of(*region))
+            let is_shared_since_checkpoint = |region: &RegionId| {
+                of_other(*region).min(of_deleter(*region)) > checkpoint.number_of(*region)
+            };
+            let lacks_deletion = of_other(deletion.region) < deletion.number;
+            lacks_deletion && self.peers.keys().any(is_shared_since_checkpoint)
         })
     }
 
@@ -136,8 +154,10 @@ impl Progress {
 
     /// Whether a changeset directly follows the last one of its region.
     pub(crate) fn is_next(&self, header: &Header) -> bool {
-        let peer = self.peers.get(&header.region).filter(|peer| peer.presence != Presence::Gone);
-        peer.is_some_and(|peer| (peer.received.0 + 1, peer.received.1) == (header.number, header.previous))
+        let Some(peer) = self.peers.get(&header.region) else { return false };
+        let (number, checksum) = peer.received;
+        // The checksum tells a changeset of another history from the one with the same number (R154).
+        peer.presence != Presence::Gone && header.number == number + 1 && header.previous == checksum
     }
 
     /// Whether all changesets are applied that the writes of this one had seen.
@@ -148,7 +168,14 @@ impl Progress {
     /// Records that the next changeset of a region is applied.
     pub(crate) fn receive(&mut self, changeset: &Changeset) {
         let Some(peer) = self.peers.get_mut(&changeset.region()) else { return };
+        debug_assert_eq!(
+            changeset.number(),
+            peer.received_number() + 1,
+            "changesets are applied without gaps"
+        );
         peer.received = (changeset.number(), changeset.checksum());
+
+        // The effects of a large changeset count only with its last part.
         if !changeset.header.is_partial {
             if is_known(changeset.level()) && behaviour(changeset.level()).follows_merge_rules {
                 peer.note_pause(&changeset.header);
@@ -167,17 +194,24 @@ impl Progress {
             self.peers.entry(member.id).or_insert_with(|| {
                 let mut seen = carrier.seen.clone();
                 seen.insert(carrier.region, carrier.number);
-                let (addresses, closed_ms) = (member.addresses.clone(), carrier.closed_ms);
-                let last = Header { region: member.id, closed_ms, seen, addresses, ..Header::default() };
+                let last = Header {
+                    region: member.id,
+                    closed_ms: carrier.closed_ms,
+                    seen,
+                    addresses: member.addresses.clone(),
+                    ..Header::default()
+                };
                 Peer {
                     name: member.name.clone(),
                     presence: Presence::Attached,
                     last,
+                    // Its first changeset names its cluster in place of a predecessor.
                     received: (0, member.cluster),
                     pauses: Vec::new(),
                 }
             });
         }
+
         let is_newer = table.id > self.table.id;
         if is_newer {
             self.table = table.clone();
@@ -205,23 +239,31 @@ impl Progress {
     /// Advances the fold point and the stable vector.
     pub(crate) fn advance(&mut self, me: RegionId) {
         self.end_removed_regions(me);
+
+        // No region writes an effect before the closing time of its last changeset.
         let closings = self.attached().map(|(_, last)| last.closed_ms);
-        let (Some(first_ms), Some(last_ms)) = (closings.clone().min(), closings.max()) else { return };
+        let Some(first_ms) = closings.clone().min() else { return };
+        let last_ms = closings.fold(first_ms, u64::max);
         self.point_ms = self.point_ms.max(first_ms);
-        if self.point_ms > self.candidate.0 {
-            let seen_by_all = |(region, peer): (&RegionId, &Peer)| {
-                let others = self.attached().filter(|(other, _)| other != region);
-                (
-                    *region,
-                    others.map(|(_, last)| number_in(&last.seen, *region)).fold(peer.last.number, u64::min),
-                )
-            };
-            let next = (last_ms, self.peers.iter().map(seen_by_all).collect());
-            self.stable = std::mem::replace(&mut self.candidate, next).1;
+
+        // What all regions have seen is not stable at once: their effects up to `last_ms` may predate that,
+        // and are still to be folded (R170).
+        let (candidate_ms, _) = self.candidate;
+        if self.point_ms > candidate_ms {
+            let next = (last_ms, self.seen_by_all());
+            (_, self.stable) = std::mem::replace(&mut self.candidate, next);
         }
-        if is_injected(Bug::MarksDroppedEarly) {
-            self.stable = self.applied();
-        }
+        inject!(MarksDroppedEarly => self.stable = self.applied());
+    }
+
+    /// The changesets that this state and all attached regions have applied.
+    fn seen_by_all(&self) -> Vector {
+        let seen_of = |(region, peer): (&RegionId, &Peer)| {
+            let others = self.attached().filter(|(other, _)| other != region);
+            let seen = others.map(|(_, last)| number_in(&last.seen, *region));
+            (*region, seen.fold(peer.last.number, u64::min))
+        };
+        self.peers.iter().map(seen_of).collect()
     }
 
     /// A removed region's last changeset is the last one that any member had seen when it confirmed the
@@ -232,6 +274,7 @@ impl Progress {
         if self.table.member(me).is_none() || members().any(|peer| peer.last.table < self.table.id) {
             return;
         }
+
         let is_over = |(region, peer): &(&RegionId, &Peer)| {
             self.table.member(**region).is_none()
                 && peer.presence != Presence::Gone

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use quorate_data::encodings::EncodingRules;
 use quorate_data::small_bytes::SmallBytes;
 use quorate_data::value::Value;
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use smallvec::SmallVec;
 
-use super::history::{EFFECT_BYTES, KeyId, Lag};
+use super::history::{EFFECT_BYTES, KeyId, Lag, OwnedKeyId};
 use super::note::Note;
 use super::run::Stored;
 use super::{Phase, Regions, Target};
@@ -59,16 +59,25 @@ pub(crate) struct Recorder {
     /// Notes that may still be rolled back.
     pub(crate) notes: Vec<Note>,
     /// The keys that were installed while a rollback was possible.
-    pub(crate) installed: Vec<(u64, usize, Key)>,
+    pub(crate) installed: Vec<OwnedKeyId>,
     /// What is known of the running command, script or transaction.
     pub(crate) element: Element,
-    /// The number of its effects so far, and whether it has written a JSON document.
-    pub(crate) transaction: (usize, bool),
-    /// The `reads` of its [`Note::Write`].
+    /// The effects of that command, script or transaction so far.
+    pub(crate) transaction: Transaction,
+    /// The `reads` of the [`Note::Write`] that will end it.
     pub(crate) reads: Option<BTreeSet<DbKey>>,
     /// The work of recording the effects of the command that has just run.
     pub(crate) steps: u64,
     pub(crate) scratch: Vec<u8>,
+}
+
+/// What a command, a script or a transaction has written.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Transaction {
+    /// The number of its effects.
+    pub(crate) effects: usize,
+    /// It has written a JSON document.
+    pub(crate) has_document: bool,
 }
 
 /// The memory of some effects of this region. It depends only on their contents.
@@ -116,36 +125,47 @@ pub(crate) struct Element {
 impl Regions {
     /// Forgets what was recorded since the undo log began.
     pub(crate) fn rollback(&mut self, rules: &EncodingRules) {
-        for (hash, db, key) in std::mem::take(&mut self.recorder).installed {
-            let id = KeyId { hash, db, key: key.as_bytes() };
-            self.change_history(Target::Live, id, rules, || None, |history, _| history.lag = Lag::Replay);
+        // The rollback gives installed keys their outdated values again, so they must be installed again.
+        for key in std::mem::take(&mut self.recorder).installed {
+            self.change_history(
+                Target::Live,
+                key.id(),
+                rules,
+                || None,
+                |history, _| history.lag = Lag::Replay,
+            );
         }
     }
 
     /// Called before a record changes or, with `is_removed`, loses its value.
     pub(crate) fn save_old(&mut self, db: usize, hash: u64, record: &Record, is_removed: bool) {
-        let (recorder, key) = (&mut self.recorder, record.key.as_bytes());
+        let recorder = &mut self.recorder;
         if recorder.is_muted {
             return;
         }
-        if let Some(last) =
-            recorder.touched.last_mut().filter(|last| last.db == db && last.key.as_bytes() == key)
+
+        // Only the first change of a key sees its old state.
+        let key = record.key.as_bytes();
+        if let Some(last) = recorder.touched.last_mut()
+            && last.db == db
+            && last.key.as_bytes() == key
         {
             last.is_replaced |= is_removed;
             return;
         }
+
+        // The old value of a key at rest becomes the base of its history.
         let lacks_base = || {
             !self.live.keys.contains(KeyId { hash, db, key })
                 && !recorder.staged_keys.contains(&(db, key.into()))
         };
-        let is_needed = is_removed || !recorder.ignores_old_values || lacks_base();
-        let (expiry_ms, value) = (Some(record.expire_at_ms()), is_needed.then(|| record.value.clone()));
+        let needs_value = is_removed || !recorder.ignores_old_values || lacks_base();
         recorder.touched.push(Touched {
             hash,
             db,
             key: record.key.clone(),
-            expiry_ms,
-            value,
+            expiry_ms: Some(record.expire_at_ms()),
+            value: needs_value.then(|| record.value.clone()),
             is_replaced: is_removed,
         });
     }
@@ -166,7 +186,7 @@ impl Regions {
 }
 
 impl Keyspace {
-    /// See [`Regions::is_joining`].
+    /// Whether this cluster is a region that loads its first copy. Nothing expires meanwhile.
     #[inline]
     pub(crate) fn is_joining(&self) -> bool {
         self.observers.regions.as_ref().is_some_and(|regions| regions.is_joining())
@@ -174,17 +194,16 @@ impl Keyspace {
 
     /// Runs a change that is no write of this region.
     pub(crate) fn unrecorded<R>(&mut self, change: impl FnOnce(&mut Self) -> R) -> R {
-        let mute = |keyspace: &mut Self, is_muted| {
-            keyspace
-                .observers
-                .regions
-                .as_mut()
-                .is_some_and(|regions| std::mem::replace(&mut regions.recorder.is_muted, is_muted))
-        };
-        let was_muted = mute(self, true);
+        let was_muted = self.set_muted(true);
         let result = change(self);
-        mute(self, was_muted);
+        self.set_muted(was_muted);
         result
+    }
+
+    /// Returns the previous setting.
+    fn set_muted(&mut self, is_muted: bool) -> bool {
+        let Some(regions) = &mut self.observers.regions else { return false };
+        std::mem::replace(&mut regions.recorder.is_muted, is_muted)
     }
 
     /// Runs the expiry of a key or of some of its members. Each region expires keys by itself, and keeps the
@@ -194,16 +213,25 @@ impl Keyspace {
         if self.observers.regions.is_none() {
             return expire(self);
         }
+
+        // Earlier changes must reach the history first, because they carry the key's base.
         self.record_changes();
-        let (table, now_ms) = (&self.databases[id.db].table, self.meta.time_ms);
-        if let Some(regions) = self.observers.regions.as_mut().filter(|regions| {
-            matches!(regions.core.phase, Phase::Active) && !is_injected(Bug::ExpiredKeyForgotten)
-        }) {
-            let at_rest = || table.get(id.hash, id.key).map(Stored::from);
-            regions.change_history(Target::Live, id, &self.settings.rules, at_rest, |history, _| {
-                history.expired_ms = now_ms
-            });
-        }
+        self.keep_expiring_value(id);
         self.unrecorded(expire)
+    }
+
+    /// Gives a key that is about to expire a history, so that a late effect still finds its value.
+    fn keep_expiring_value(&mut self, id: KeyId<'_>) {
+        inject!(ExpiredKeyForgotten => return);
+        let Some(regions) = &mut self.observers.regions else { return };
+        if !matches!(regions.core.phase, Phase::Active) {
+            return;
+        }
+
+        let now_ms = self.meta.time_ms;
+        let at_rest = || self.databases[id.db].table.get(id.hash, id.key).map(Stored::from);
+        regions.change_history(Target::Live, id, &self.settings.rules, at_rest, |history, _| {
+            history.expired_ms = now_ms;
+        });
     }
 }

@@ -13,7 +13,7 @@
 
 use std::sync::Arc;
 
-use quorate_data::collection::{self, Builder};
+use quorate_data::collection::{self, Builder, Collection};
 use quorate_data::encodings::EncodingRules;
 use quorate_data::level::Behaviour;
 use quorate_data::small_bytes::SmallBytes;
@@ -23,7 +23,7 @@ use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_array, take_
 use super::changeset::{from_bytes, to_bytes};
 use super::conflicts::Conflict;
 use super::effect::{Effect, Origin};
-use super::history::{Bucket, Histories, KeyHistory, KeyId, RANGES};
+use super::history::{Bucket, Histories, KeyHistory, KeyId, RANGES, Sweep};
 use super::marks::{Mark, Marks};
 use super::run::Stored;
 use super::{MergeState, Regions};
@@ -39,6 +39,16 @@ const INSTALLING: u8 = 5;
 const MARKS: u8 = 6;
 const PAUSES: u8 = 7;
 const NOTE: u8 = 8;
+
+/// The merge states, in the order in which they are written.
+const LIVE: usize = 0;
+const CHECKPOINT: usize = 1;
+const REBUILD: usize = 2;
+
+/// The forms of the base in a `KEY` item.
+const NO_BASE: u8 = 0;
+const WHOLE_BASE: u8 = 1;
+const LARGE_BASE: u8 = 2;
 
 /// The approximate size of a slice.
 const SLICE_BYTES: usize = 32 << 10;
@@ -76,17 +86,22 @@ pub(crate) fn take_items<E: From<DecodeError>>(
 pub(crate) struct Writer {
     regions: Box<Regions>,
     has_begun: bool,
-    /// The next merge state, and whether its `STATE` item is written.
-    state: (usize, bool),
+    /// The merge state that is being written.
+    state: usize,
     next: Cursor,
 }
 
-/// The next bucket, the next history in it, and the next mark and field of that history.
+/// What comes next of one merge state.
 #[derive(Debug, Default)]
 struct Cursor {
+    /// The `STATE` item is written.
+    has_begun: bool,
     bucket: usize,
+    /// The position of a history in that bucket.
     at: usize,
+    /// The next mark of a member of that history.
     mark: usize,
+    /// The next field of its large base, once its `KEY` item is written.
     field: Option<usize>,
     /// The next pending note.
     note: usize,
@@ -97,17 +112,13 @@ pub(crate) type Written = Vec<Option<Arc<Bucket>>>;
 
 impl Writer {
     pub(crate) fn new(regions: &Regions) -> Self {
-        Self {
-            regions: Box::new(regions.clone()),
-            has_begun: false,
-            state: (0, false),
-            next: Cursor::default(),
-        }
+        Self { regions: Box::new(regions.clone()), has_begun: false, state: LIVE, next: Cursor::default() }
     }
 
     /// The next bytes. Empty at the end.
     pub(crate) fn slice(&mut self, written: &mut Written) -> Vec<u8> {
-        let (mut out, mut body) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut body = Vec::new();
         while out.len() < SLICE_BYTES
             && let Some(kind) = self.next_item(&mut body, written)
         {
@@ -117,113 +128,163 @@ impl Writer {
         out
     }
 
+    /// Writes the body of the next item, and returns its kind.
     fn next_item(&mut self, body: &mut Vec<u8>, written: &mut Written) -> Option<u8> {
-        if let Some(bucket) = self.regions.installing.take_if(|_| self.has_begun) {
-            *body = to_bytes(&bucket);
-            return Some(INSTALLING);
-        }
-        let Regions { core, live, checkpoint, rebuild, conflicts, follows_merge_rules, .. } =
-            &mut *self.regions;
-        if !std::mem::replace(&mut self.has_begun, true) {
-            *body = to_bytes(&(core, &conflicts.totals));
+        let regions = &mut *self.regions;
+        if !self.has_begun {
+            self.has_begun = true;
+            *body = to_bytes(&(&regions.core, &regions.conflicts.totals));
             return Some(CORE);
         }
-        while let Some(state) =
-            [Some(&mut *live), checkpoint.as_mut(), rebuild.as_mut()].get_mut(self.state.0)
-        {
-            if let Some(state) = state {
-                if !std::mem::replace(&mut self.state.1, true) {
-                    *body = to_bytes(&(self.state.0, &state.progress, &state.buffers, state.keys.sweep));
-                    return Some(STATE);
-                }
-                if let Some(kind) =
-                    next_of_keys(&mut state.keys, &mut self.next, *follows_merge_rules, body, written)
-                {
-                    return Some(kind);
-                }
-                if let Some((region, peer)) =
-                    state.progress.peers.iter_mut().find(|(_, peer)| !peer.pauses.is_empty())
-                {
-                    *body = to_bytes(&(region, std::mem::take(&mut peer.pauses)));
-                    return Some(PAUSES);
-                }
-                if let Some(note) = state.notes.iter_from(self.next.note).next() {
-                    body.extend_from_slice(note);
-                    self.next.note += 1;
-                    return Some(NOTE);
-                }
-            }
-            (self.state, self.next) = ((self.state.0 + 1, false), Cursor::default());
+        if let Some(range) = regions.installing.take() {
+            *body = to_bytes(&range);
+            return Some(INSTALLING);
         }
-        put_conflict(body, conflicts.list.get(0)?);
-        conflicts.list.remove(0);
+
+        while self.state <= REBUILD {
+            if let Some(kind) = self.next_of_state(body, written) {
+                return Some(kind);
+            }
+            self.state += 1;
+            self.next = Cursor::default();
+        }
+
+        let conflicts = &mut self.regions.conflicts.list;
+        put_conflict(body, conflicts.get(0)?);
+        conflicts.remove(0);
         Some(CONFLICT)
+    }
+
+    /// The next item of the current merge state. `None` at its end, or if there is no such state.
+    fn next_of_state(&mut self, body: &mut Vec<u8>, written: &mut Written) -> Option<u8> {
+        let splits_marks = self.regions.follows_merge_rules;
+        let state = match self.state {
+            LIVE => &mut self.regions.live,
+            CHECKPOINT => self.regions.checkpoint.as_mut()?,
+            _ => self.regions.rebuild.as_mut()?,
+        };
+
+        if !self.next.has_begun {
+            self.next.has_begun = true;
+            *body = to_bytes(&(self.state, &state.progress, &state.buffers, state.keys.sweep));
+            return Some(STATE);
+        }
+        if let Some(kind) = self.next.next_of_keys(&mut state.keys, splits_marks, body, written) {
+            return Some(kind);
+        }
+        if let Some((region, peer)) =
+            state.progress.peers.iter_mut().find(|(_, peer)| !peer.pauses.is_empty())
+        {
+            *body = to_bytes(&(region, std::mem::take(&mut peer.pauses)));
+            return Some(PAUSES);
+        }
+
+        body.extend_from_slice(state.notes.iter_from(self.next.note).next()?);
+        self.next.note += 1;
+        Some(NOTE)
     }
 }
 
-/// Releases each bucket that is written. Millions of histories that only this clone still has would take a
-/// second to free at the end.
-fn next_of_keys(
-    keys: &mut Histories,
-    Cursor { bucket, at, mark, field, .. }: &mut Cursor,
-    splits_marks: bool,
-    body: &mut Vec<u8>,
-    written: &mut Written,
-) -> Option<u8> {
-    while keys.buckets.get(*bucket)?.as_ref().is_none_or(|histories| histories.len() == *at) {
-        let is_large = |bucket: &Arc<Bucket>| bucket.iter().any(|(_, history)| history.is_large());
-        written.extend(keys.buckets[*bucket].take().filter(is_large).map(Some));
-        (*bucket, *at) = (*bucket + 1, 0);
+impl Cursor {
+    /// The next item of the histories. Each history has its `MARKS`, its `KEY` and its `FIELDS`, in this
+    /// order.
+    fn next_of_keys(
+        &mut self,
+        keys: &mut Histories,
+        splits_marks: bool,
+        body: &mut Vec<u8>,
+        written: &mut Written,
+    ) -> Option<u8> {
+        // Each bucket is released once it is written. Millions of histories that only this clone still has
+        // would take a second to free at the end.
+        while keys.buckets.get(self.bucket)?.as_ref().is_none_or(|histories| histories.len() == self.at) {
+            let is_large = |bucket: &Arc<Bucket>| bucket.iter().any(|(_, history)| history.is_large());
+            written.extend(keys.buckets[self.bucket].take().filter(is_large).map(Some));
+            self.bucket += 1;
+            self.at = 0;
+        }
+        let (_, history) = &keys.buckets[self.bucket].as_ref()?[self.at];
+
+        if splits_marks
+            && self.field.is_none()
+            && let Some(marks) = &history.marks
+        {
+            self.put_marks(marks, body);
+            if !body.is_empty() {
+                return Some(MARKS);
+            }
+            self.mark = 0;
+        }
+
+        let large = history.base.as_ref().and_then(|base| match base.value.parts() {
+            Parts::Collection(collection) if collection.field_count() > WHOLE_FIELDS_MAX => Some(collection),
+            _ => None,
+        });
+        if let Some(collection) = large
+            && let Some(first) = self.field
+        {
+            self.put_fields(collection, first, body);
+            return Some(FIELDS);
+        }
+
+        put_history(body, history, splits_marks);
+        put_base(body, history.base.as_ref(), large);
+        match large {
+            Some(_) => self.field = Some(0),
+            None => self.end_history(),
+        }
+        Some(KEY)
     }
-    let (_, history) = &keys.buckets[*bucket].as_ref()?[*at];
-    if let Some(marks) = history.marks.as_ref().filter(|_| splits_marks && field.is_none()) {
-        for next in marks.of_members(*mark) {
-            put_mark(body, next);
-            put_varint(body, next.created_in);
-            *mark += 1;
+
+    fn end_history(&mut self) {
+        self.at += 1;
+        self.field = None;
+    }
+
+    fn put_marks(&mut self, marks: &Marks, body: &mut Vec<u8>) {
+        for mark in marks.of_members(self.mark) {
+            put_mark(body, mark);
+            put_varint(body, mark.created_in);
+            self.mark += 1;
             if body.len() >= SLICE_BYTES {
                 break;
             }
         }
-        if !body.is_empty() {
-            return Some(MARKS);
-        }
-        *mark = 0;
     }
-    let large = history.base.as_ref().and_then(|base| match base.value.parts() {
-        Parts::Collection(collection) if collection.field_count() > WHOLE_FIELDS_MAX => Some(collection),
-        _ => None,
-    });
-    let (Some(collection), Some(next)) = (large, field.as_mut()) else {
-        put_history(body, history, splits_marks);
-        match (&history.base, large) {
-            (None, _) => body.push(0),
-            (Some(base), None) => {
-                body.push(1);
-                put_varint(body, base.expiry_ms);
-                put_whole(body, &base.value);
-            }
-            (Some(base), Some(collection)) => {
-                body.push(2);
-                put_varint(body, base.expiry_ms);
-                body.extend([base.value.kind(), collection.layout()]);
-                put_varint(body, collection.field_count() as u64);
+
+    fn put_fields(&mut self, collection: &dyn Collection, first: usize, body: &mut Vec<u8>) {
+        let mut next = first;
+        for bytes in collection.fields_from(first) {
+            put_bytes(body, &bytes);
+            next += 1;
+            if body.len() >= SLICE_BYTES {
+                break;
             }
         }
-        (*at, *field) = (*at + usize::from(large.is_none()), large.map(|_| 0));
-        return Some(KEY);
-    };
-    for bytes in collection.fields_from(*next) {
-        put_bytes(body, &bytes);
-        *next += 1;
-        if body.len() >= SLICE_BYTES {
-            break;
+
+        self.field = Some(next);
+        if next == collection.field_count() {
+            self.end_history();
         }
     }
-    if *next == collection.field_count() {
-        (*at, *field) = (*at + 1, None);
+}
+
+/// Writes a base. If it is `large`, its fields are left to further items.
+fn put_base(out: &mut Vec<u8>, base: Option<&Stored>, large: Option<&dyn Collection>) {
+    match (base, large) {
+        (None, _) => out.push(NO_BASE),
+        (Some(base), None) => {
+            out.push(WHOLE_BASE);
+            put_varint(out, base.expiry_ms);
+            put_whole(out, &base.value);
+        }
+        (Some(base), Some(collection)) => {
+            out.push(LARGE_BASE);
+            put_varint(out, base.expiry_ms);
+            out.extend([base.value.kind(), collection.layout()]);
+            put_varint(out, collection.field_count() as u64);
+        }
     }
-    Some(FIELDS)
 }
 
 fn put_effect(out: &mut Vec<u8>, effect: &Effect) {
@@ -238,6 +299,7 @@ fn put_mark(out: &mut Vec<u8>, mark: &Mark) {
     put_varint(out, mark.until_ms);
 }
 
+/// Writes a history without its base. With `splits_marks`, `MARKS` items have had the marks of its members.
 fn put_history(out: &mut Vec<u8>, history: &KeyHistory, splits_marks: bool) {
     let marks = history.marks.as_deref();
     let included = || {
@@ -245,6 +307,7 @@ fn put_history(out: &mut Vec<u8>, history: &KeyHistory, splits_marks: bool) {
         marks.into_iter().flat_map(Marks::of_key).chain(members)
     };
     let bounds = marks.map(|marks| (marks.until_max_ms, marks.bits_max, included().count()));
+
     put_bytes(out, history.key.as_bytes());
     put_bytes(out, &to_bytes(&(history.db, history.expired_ms, history.lag, history.effects.len(), bounds)));
     history.effects.iter().for_each(|effect| put_effect(out, effect));
@@ -273,7 +336,7 @@ pub(crate) struct Reader {
     pending: Vec<u8>,
     state: usize,
     large: Option<Large>,
-    /// Those of the next history.
+    /// The marks of the members of the next history.
     marks: Marks,
     /// The last origins, which the next effects probably share.
     origins: Vec<Arc<Origin>>,
@@ -296,15 +359,15 @@ impl Reader {
     pub(crate) fn finish(mut self, level: &Behaviour) -> Result<Box<Regions>, DecodeError> {
         self.regions.follows_merge_rules = level.follows_merge_rules;
         self.regions.refresh();
-        (self.pending.is_empty() && self.large.is_none() && self.marks.is_empty())
-            .then(|| Box::new(self.regions))
-            .ok_or(DecodeError)
+
+        let is_complete = self.pending.is_empty() && self.large.is_none() && self.marks.is_empty();
+        if is_complete { Ok(Box::new(self.regions)) } else { Err(DecodeError) }
     }
 
     fn current(&mut self) -> &mut MergeState {
         match self.state {
-            0 => &mut self.regions.live,
-            1 => self.regions.checkpoint.get_or_insert_default(),
+            LIVE => &mut self.regions.live,
+            CHECKPOINT => self.regions.checkpoint.get_or_insert_default(),
             _ => self.regions.rebuild.get_or_insert_default(),
         }
     }
@@ -320,13 +383,7 @@ impl Reader {
         match (kind, self.large.take()) {
             (CORE, None) => (self.regions.core, self.regions.conflicts.totals) = from_bytes(body)?,
             (INSTALLING, None) => self.regions.installing = Some(from_bytes(body)?),
-            (STATE, None) => {
-                let (progress, buffers, sweep): (_, _, (usize, u64));
-                (self.state, progress, buffers, sweep) = from_bytes(body)?;
-                let state = self.current();
-                (state.progress, state.buffers, state.keys.sweep) =
-                    (progress, buffers, (sweep.0 % RANGES, sweep.1));
-            }
+            (STATE, None) => self.take_state(body)?,
             (PAUSES, None) => {
                 let (region, pauses) = from_bytes(body)?;
                 self.current().progress.peers.get_mut(&region).ok_or(DecodeError)?.pauses = pauses;
@@ -338,41 +395,77 @@ impl Reader {
                     self.marks.add(Mark { created_in: take_varint(body)?, ..mark });
                 }
             }
-            (KEY, None) => {
-                let history = Some(self.take_history(body)?)
-                    .filter(|history| history.db < databases)
-                    .ok_or(DecodeError)?;
-                let [form] = take_array(body)?;
-                let expiry_ms = if form == 0 { 0 } else { take_varint(body)? };
-                if form == 2 {
-                    let [kind, layout] = take_array(body)?;
-                    let builder = collection::builder(kind, rules).ok_or(DecodeError)?;
-                    self.large =
-                        Some(Large { history, expiry_ms, builder, layout, fields_left: take_varint(body)? });
-                } else {
-                    let value =
-                        (form == 1).then(|| take_whole(body, rules).ok_or(DecodeError)).transpose()?;
-                    self.insert(history, value.map(|value| Stored { value, expiry_ms }), rules);
-                }
-            }
-            (FIELDS, Some(mut large)) => {
-                while !body.is_empty() {
-                    let is_valid = large.builder.push(take_bytes(body)?);
-                    large.fields_left =
-                        large.fields_left.checked_sub(1).filter(|_| is_valid).ok_or(DecodeError)?;
-                }
-                if large.fields_left > 0 {
-                    self.large = Some(large);
-                } else {
-                    let value = large.builder.finish(large.layout).ok_or(DecodeError)?;
-                    self.insert(large.history, Some(Stored { value, expiry_ms: large.expiry_ms }), rules);
-                }
-            }
+            (KEY, None) => self.take_key(body, rules, databases)?,
+            (FIELDS, Some(large)) => self.take_fields(large, body, rules)?,
             (CONFLICT, None) => {
                 let conflict = self.take_conflict(body)?;
                 self.regions.conflicts.restore(conflict);
             }
+            // The kind is unknown, or the item interrupts the fields of a large base, or has no such base.
             _ => return Err(DecodeError),
+        }
+        Ok(())
+    }
+
+    fn take_state(&mut self, body: &[u8]) -> Result<(), DecodeError> {
+        let (which, progress, buffers, sweep): (_, _, _, Sweep) = from_bytes(body)?;
+        self.state = which;
+
+        let state = self.current();
+        state.progress = progress;
+        state.buffers = buffers;
+        state.keys.sweep = Sweep { next_range: sweep.next_range % RANGES, ..sweep };
+        Ok(())
+    }
+
+    fn take_key(
+        &mut self,
+        body: &mut &[u8],
+        rules: &EncodingRules,
+        databases: usize,
+    ) -> Result<(), DecodeError> {
+        let history = self.take_history(body)?;
+        if history.db >= databases {
+            return Err(DecodeError);
+        }
+
+        let [form] = take_array(body)?;
+        let expiry_ms = if form == NO_BASE { 0 } else { take_varint(body)? };
+        match form {
+            WHOLE_BASE => {
+                let value = take_whole(body, rules).ok_or(DecodeError)?;
+                self.insert(history, Some(Stored { value, expiry_ms }), rules);
+            }
+            LARGE_BASE => {
+                let [kind, layout] = take_array(body)?;
+                let builder = collection::builder(kind, rules).ok_or(DecodeError)?;
+                let fields_left = take_varint(body)?;
+                self.large = Some(Large { history, expiry_ms, builder, layout, fields_left });
+            }
+            _ => self.insert(history, None, rules),
+        }
+        Ok(())
+    }
+
+    fn take_fields(
+        &mut self,
+        mut large: Large,
+        body: &mut &[u8],
+        rules: &EncodingRules,
+    ) -> Result<(), DecodeError> {
+        while !body.is_empty() {
+            let is_valid = large.builder.push(take_bytes(body)?);
+            if !is_valid || large.fields_left == 0 {
+                return Err(DecodeError);
+            }
+            large.fields_left -= 1;
+        }
+
+        if large.fields_left > 0 {
+            self.large = Some(large);
+        } else {
+            let value = large.builder.finish(large.layout).ok_or(DecodeError)?;
+            self.insert(large.history, Some(Stored { value, expiry_ms: large.expiry_ms }), rules);
         }
         Ok(())
     }
@@ -383,19 +476,28 @@ impl Reader {
     }
 
     fn take_effect(&mut self, body: &mut &[u8]) -> Result<Effect, DecodeError> {
+        let origin = self.share_origin(from_bytes(take_bytes(body)?)?);
+        let time_ms = take_varint(body)?;
+        let bytes = SmallBytes::new(take_bytes(body)?);
+        Ok(Effect { origin, time_ms, bytes })
+    }
+
+    /// The effects of one changeset share their origin, as they did before the snapshot.
+    fn share_origin(&mut self, origin: Origin) -> Arc<Origin> {
         const ORIGINS_MAX: usize = 32;
-        let origin: Origin = from_bytes(take_bytes(body)?)?;
-        let origin = self.origins.iter().find(|known| ***known == origin).cloned().unwrap_or_else(|| {
-            self.origins.truncate(ORIGINS_MAX);
-            self.origins.insert(0, Arc::new(origin));
-            self.origins[0].clone()
-        });
-        Ok(Effect { origin, time_ms: take_varint(body)?, bytes: SmallBytes::new(take_bytes(body)?) })
+        if let Some(known) = self.origins.iter().find(|known| ***known == origin) {
+            return known.clone();
+        }
+
+        let origin = Arc::new(origin);
+        self.origins.truncate(ORIGINS_MAX);
+        self.origins.insert(0, origin.clone());
+        origin
     }
 
     pub(crate) fn take_conflict(&mut self, body: &mut &[u8]) -> Result<Conflict, DecodeError> {
-        let (key, (db, reason, writes, value)) =
-            (Key::new(take_bytes(body)?), from_bytes(take_bytes(body)?)?);
+        let key = Key::new(take_bytes(body)?);
+        let (db, reason, writes, value) = from_bytes(take_bytes(body)?)?;
         let loser = self.take_effect(body)?;
         let winner = (!body.is_empty()).then(|| self.take_effect(body)).transpose()?;
         Ok(Conflict { db, key, reason, loser, writes, value, winner })
@@ -410,15 +512,19 @@ impl Reader {
         let key = take_bytes(body)?;
         let (db, expired_ms, lag, effects, bounds): (_, _, _, usize, Option<(u64, u64, usize)>) =
             from_bytes(take_bytes(body)?)?;
+
         let mut history = KeyHistory::new(KeyId { hash: 0, db, key });
-        (history.expired_ms, history.lag) = (expired_ms, lag);
+        history.expired_ms = expired_ms;
+        history.lag = lag;
         history.effects = (0..effects).map(|_| self.take_effect(body)).collect::<Result<_, _>>()?;
+
         if let Some((until_max_ms, bits_max, count)) = bounds {
             let marks = history.marks.insert(Box::new(std::mem::take(&mut self.marks)));
             for _ in 0..count {
                 marks.add(self.take_mark(body)?);
             }
-            (marks.until_max_ms, marks.bits_max) = (until_max_ms, bits_max);
+            marks.until_max_ms = until_max_ms;
+            marks.bits_max = bits_max;
         }
         Ok(history)
     }

@@ -1,6 +1,6 @@
 //! The region table: the member regions, and which of them write each key prefix.
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 
 /// Identifies a region within its group. An ID is never reused, and the IDs of members differ in their
@@ -26,11 +26,19 @@ impl RegionSet {
     pub(crate) const ALL: Self = Self(u8::MAX);
 
     pub(crate) fn of(regions: impl IntoIterator<Item = RegionId>) -> Self {
-        Self(regions.into_iter().fold(0, |set, region| set | 1 << slot_of(region)))
+        Self(regions.into_iter().fold(0, |set, region| set | (1 << slot_of(region))))
     }
 
     pub(crate) fn contains(self, region: RegionId) -> bool {
-        self.0 >> slot_of(region) & 1 == 1
+        (self.0 >> slot_of(region)) & 1 == 1
+    }
+
+    pub(crate) fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    pub(crate) fn without(self, others: Self) -> Self {
+        Self(self.0 & !others.0)
     }
 
     /// Whether it has several regions.
@@ -64,6 +72,7 @@ pub(crate) struct Member {
 pub(crate) struct Rules(pub(crate) Vec<(Vec<u8>, RegionSet)>);
 
 impl Rules {
+    /// The writers of the longest prefix of a key.
     pub(crate) fn writers(&self, key: &[u8]) -> RegionSet {
         self.0
             .iter()
@@ -74,12 +83,14 @@ impl Rules {
     /// Sets the writers of a prefix. The empty set removes the prefix.
     pub(crate) fn set(&mut self, prefix: &[u8], writers: RegionSet) {
         self.0.retain(|(other, _)| other != prefix);
-        if writers.0 != 0 {
+        if !writers.is_empty() {
+            // The longest prefix comes first, so that the first match is the best one.
             let at = self.0.partition_point(|(other, _)| (prefix.len(), &**other) < (other.len(), prefix));
             self.0.insert(at, (prefix.to_vec(), writers));
         }
     }
 
+    /// Whether a region writes any prefix.
     pub(crate) fn names(&self, region: RegionId) -> bool {
         self.0.iter().any(|(_, writers)| writers.contains(region))
     }
@@ -198,18 +209,27 @@ impl Placement {
     /// The scope of a read or a write of one key. Any region reads a shared key from its own copy.
     #[must_use]
     pub fn scope_of_key(&self, key: &[u8], writes: bool) -> Scope {
-        let (regions, me) = (self.table.rules.writers(key), self.me);
+        let regions = self.table.rules.writers(key);
         if !writes && regions.is_shared() {
             return Scope::ANYWHERE;
         }
+
+        // A former writer may go on at once, unless it becomes the home of a key that others may still
+        // write (R174).
         let may_go_on = |before: RegionSet| {
-            before == regions || before.contains(me) && (regions.is_shared() || !before.is_shared())
+            let becomes_home = before.is_shared() && !regions.is_shared();
+            before == regions || (before.contains(self.me) && !becomes_home)
         };
-        let is_changing = self.service == Service::Active { is_settled: false }
-            && self.table.previous.iter().any(|rules| rules.writers(key) != regions)
-            && !is_injected(Bug::NewHomeDoesNotWait);
+        let is_changing = self.may_have_other_writers(key, regions);
         let waits = is_changing && !self.table.previous.iter().all(|rules| may_go_on(rules.writers(key)));
         Scope { regions, waits, is_changing, session: None }
+    }
+
+    /// Whether some member may still follow rules by which a key has other writers than these.
+    fn may_have_other_writers(&self, key: &[u8], writers: RegionSet) -> bool {
+        inject!(NewHomeDoesNotWait => return false);
+        self.service == Service::Active { is_settled: false }
+            && self.table.previous.iter().any(|rules| rules.writers(key) != writers)
     }
 
     /// Where a command with this scope runs. A region that does not serve refuses the command itself.
@@ -221,16 +241,20 @@ impl Placement {
         if !self.is_active() {
             return Destination::Here;
         }
+
         let able =
             || self.table.members.iter().map(|member| member.id).filter(|id| scope.regions.contains(*id));
         let chosen = match scope.session {
             Some(slot) => able().find(|id| slot_of(*id) == slot),
             None => scope.regions.contains(self.me).then_some(self.me),
         };
+
         match chosen.or_else(|| able().next()) {
             None => Destination::Nowhere,
             Some(region) if region != self.me => Destination::Region(region),
-            Some(_) if scope.waits || scope.is_changing && scope.session.is_some() => Destination::Wait,
+            Some(_) if scope.waits => Destination::Wait,
+            // The result of an earlier attempt may still be on its way from a former writer (R208).
+            Some(_) if scope.is_changing && scope.session.is_some() => Destination::Wait,
             Some(_) => Destination::Here,
         }
     }

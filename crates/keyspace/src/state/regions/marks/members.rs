@@ -20,13 +20,21 @@ const SPARE_BYTES: usize = 1000;
 /// Changing one mark through an index costs as much as scanning this many.
 const SCANNED_PER_LOOKUP: usize = 64;
 
-/// A changeset: its region and its number.
+/// The changeset of a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Source(RegionId, u64);
+struct Source {
+    region: RegionId,
+    number: u64,
+}
 
 impl Source {
     fn of(mark: &Mark) -> Self {
-        Self(mark.last.region(), mark.last.origin.number)
+        Self { region: mark.last.region(), number: mark.last.origin.number }
+    }
+
+    /// No changeset of the region sorts after this.
+    fn last_of(region: RegionId) -> Self {
+        Self { region, number: u64::MAX }
     }
 }
 
@@ -52,7 +60,7 @@ fn bytes_of(name: &SmallBytes, mark: &Mark) -> usize {
     mark.bytes() + name.heap_bytes() + INDEX_ENTRY_BYTES
 }
 
-/// See the module.
+/// The marks of the members of one key, with indexes by changeset and by expiry time.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberMarks {
     /// Sorted by name, and then in the order in which they were added.
@@ -123,6 +131,7 @@ impl MemberMarks {
             insert(index, (mark.until_ms, name.clone()));
         }
         self.marks.insert(self.marks.position(|(other, _)| *other <= name), (name, mark));
+        debug_assert_eq!(self.by_source.len(), self.marks.len(), "each mark is indexed once");
     }
 
     /// Removes and returns those marks of a name that `is_taken` accepts.
@@ -153,41 +162,50 @@ impl MemberMarks {
 
     /// The oldest entry of each region.
     fn oldest(&self) -> impl Iterator<Item = &(Source, SmallBytes)> {
-        let next = |(source, _): &&(Source, _)| self.by_source.get(self.end_of(Source(source.0, u64::MAX)));
+        let next =
+            |(source, _): &&(Source, _)| self.by_source.get(self.end_of(Source::last_of(source.region)));
         std::iter::successors(self.by_source.get(0), next)
     }
 
     /// The name of a mark that is in `stable`.
     pub(super) fn next_stable(&self, stable: &Vector) -> Option<&SmallBytes> {
-        self.oldest().find(|(source, _)| source.1 <= number_in(stable, source.0)).map(|(_, name)| name)
+        self.oldest()
+            .find(|(source, _)| source.number <= number_in(stable, source.region))
+            .map(|(_, name)| name)
     }
 
     /// Calls `visit` at least with the marks that an effect has not seen, in their order.
     pub(super) fn visit_unseen(&self, effect: &Effect, mut visit: impl FnMut(&Mark)) {
-        let others = self.oldest().map(|(source, _)| source.0).filter(|region| *region != effect.region());
+        let others =
+            self.oldest().map(|(source, _)| source.region).filter(|region| *region != effect.region());
         let unseen = Vec::from_iter(others.map(|region| {
-            let seen = Source(region, number_in(&effect.origin.seen, region));
-            self.end_of(seen)..self.end_of(Source(region, u64::MAX))
+            let seen = Source { region, number: number_in(&effect.origin.seen, region) };
+            self.end_of(seen)..self.end_of(Source::last_of(region))
         }));
+
         if self.prefers_scan(unseen.iter().map(Range::len).sum()) {
-            return self.marks.iter().for_each(|(_, mark)| visit(mark));
+            self.marks.iter().for_each(|(_, mark)| visit(mark));
+            return;
         }
-        for name in sorted(unseen.into_iter().flat_map(|at| self.by_source.range(at)).map(|(_, name)| name)) {
+
+        // Conflicts are replicated state, so the index must give the same order as the scan.
+        let names = unseen.into_iter().flat_map(|at| self.by_source.range(at)).map(|(_, name)| name);
+        for name in sorted(names) {
             self.of(name.as_bytes()).for_each(|(_, mark)| visit(mark));
         }
     }
 
     /// Calls [`Mark::shorten`] on the marks that it changes, in their order.
     pub(super) fn shorten(&mut self, until_ms: u64, lose: &mut impl FnMut(&Mark)) {
-        let indexed = self.by_expiry.as_ref().filter(|(floor_ms, _)| *floor_ms <= until_ms);
-        let longer =
-            indexed.map(|(_, index)| (index, index.position(|(ms, _)| *ms <= until_ms)..index.len()));
-        let Some((index, longer)) = longer.filter(|(_, longer)| !self.prefers_scan(longer.len())) else {
+        let Some(names) = self.names_lasting_beyond(until_ms) else {
             self.marks.update_all(|(_, mark)| mark.shorten(until_ms, lose));
+            // No mark lasts longer any more, so an empty index is complete.
             self.by_expiry = (!self.prefers_scan(1)).then(|| (until_ms, Index::new()));
             return;
         };
-        for name in sorted(index.range(longer).map(|(_, name)| name)) {
+
+        // Taking all marks of a name and adding them again keeps their order, and updates the indexes.
+        for name in names {
             for mut mark in self.take(name.as_bytes(), |_| true) {
                 mark.shorten(until_ms, lose);
                 self.push(name.clone(), mark);
@@ -195,12 +213,22 @@ impl MemberMarks {
         }
     }
 
+    /// The names of the marks that last beyond a time. `None` if the index lacks some, or a scan is cheaper.
+    fn names_lasting_beyond(&self, until_ms: u64) -> Option<Vec<SmallBytes>> {
+        let (_, index) = self.by_expiry.as_ref().filter(|(floor_ms, _)| *floor_ms <= until_ms)?;
+        let longer = index.position(|(ms, _)| *ms <= until_ms)..index.len();
+        if self.prefers_scan(longer.len()) {
+            return None;
+        }
+        Some(sorted(index.range(longer).map(|(_, name)| name)))
+    }
+
     fn prefers_scan(&self, lookups: usize) -> bool {
         lookups * SCANNED_PER_LOOKUP > self.len()
     }
 }
 
-/// Without duplicates.
+/// The names in order, without duplicates.
 fn sorted<'a>(names: impl Iterator<Item = &'a SmallBytes>) -> Vec<SmallBytes> {
     let mut names = Vec::from_iter(names.cloned());
     names.sort_unstable();

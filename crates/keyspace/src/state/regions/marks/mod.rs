@@ -14,7 +14,8 @@ use quorate_memory::{Footprint, Mover, Visitor};
 use smallvec::SmallVec;
 
 use super::changeset::Vector;
-use super::effect::{Effect, Op, number};
+use super::effect::{Effect, Op};
+use super::operands::Operands;
 use super::run::removes_elements;
 
 pub(crate) use members::MemberMarks;
@@ -51,6 +52,10 @@ impl Mark {
         self.is_deletion() || removes_elements(self.last.op())
     }
 
+    fn is_ttl(&self) -> bool {
+        self.last.op().sets_ttl()
+    }
+
     fn bytes(&self) -> usize {
         MARK_BYTES + self.last.bytes.heap_bytes()
     }
@@ -80,21 +85,34 @@ pub(crate) enum Place<'a> {
 }
 
 impl<'a> Place<'a> {
+    /// The place of an operation with these arguments.
     pub(crate) fn of(op: Op, args: &[&'a [u8]]) -> Self {
-        use Op::*;
-        let bits = |first: u64, count: u64| Self::Bits(first..first.saturating_add(count));
-        match (op, args) {
-            (Ttl, _) => Self::Ttl,
-            (
-                HSet | SAdd | ZAdd | ZMax | ZMin | HIncrBy | HIncrByFloat | ZIncrBy | HDel | SRem | ZRem
-                | MemberTtl,
-                [member, ..],
-            ) => Self::Member(member),
-            (_, [path, ..]) if op.has_path() => Self::Path(path),
-            (SetBits, _) => bits(number(args, 0), number(args, 1)),
-            (SetRange, [_, part]) => bits(number(args, 0).saturating_mul(8), 8 * part.len() as u64),
+        Operands::decode(op, args).into()
+    }
+}
+
+impl<'a> From<Operands<'a, '_>> for Place<'a> {
+    #[inline]
+    fn from(operands: Operands<'a, '_>) -> Self {
+        let range = |first: u64, count: u64| Self::Bits(first..first.saturating_add(count));
+
+        match operands {
+            Operands::Ttl => Self::Ttl,
+            Operands::Member(member) => Self::Member(member.name),
+            Operands::Json { path, .. } | Operands::JsonAppend { path, .. } => Self::Path(path),
+            Operands::SetBits { offset, bits, .. } => range(offset.unsigned(), bits.unsigned()),
+            Operands::SetRange { offset, part } => {
+                range(offset.unsigned().saturating_mul(8), 8 * part.len() as u64)
+            }
             _ => Self::Value,
         }
+    }
+}
+
+impl Effect {
+    /// The part of its key that it writes.
+    pub(crate) fn place(&self) -> Place<'_> {
+        Place::of(self.op(), &self.args())
     }
 }
 
@@ -145,8 +163,7 @@ impl Marks {
 
     /// Adds a mark, or merges it with the one of its region and place.
     pub(crate) fn add(&mut self, mut mark: Mark) {
-        let (region, op) = (mark.last.region(), mark.last.op());
-        let name = match Place::of(op, &mark.last.parse().1) {
+        let name = match mark.last.place() {
             Place::Value | Place::Ttl => None,
             Place::Member(member) | Place::Path(member) => Some(SmallBytes::new(member)),
             Place::Bits(bits) => {
@@ -154,11 +171,18 @@ impl Marks {
                 Some(name_of(bits.start, bits.end))
             }
         };
-        let kind = |op| (is_ttl(op), removes_elements(op));
-        let is_same = |old: &Mark| old.last.region() == region && kind(old.last.op()) == kind(op);
-        for old in self.take(name.as_ref().map(SmallBytes::as_bytes), is_same) {
-            (mark.writes, mark.until_ms) = (mark.writes + old.writes, mark.until_ms.max(old.until_ms));
+
+        // A write, a TTL and a removal of elements lose against different effects, so each has its own mark.
+        let kind = |mark: &Mark| {
+            let op = mark.last.op();
+            (mark.last.region(), op.sets_ttl(), removes_elements(op))
+        };
+        let own_kind = kind(&mark);
+        for old in self.take(name.as_ref().map(SmallBytes::as_bytes), |old| kind(old) == own_kind) {
+            mark.writes += old.writes;
+            mark.until_ms = mark.until_ms.max(old.until_ms);
         }
+
         self.until_max_ms = self.until_max_ms.max(mark.until_ms);
         match (name, &mut self.members) {
             (None, _) => self.whole.push(mark),
@@ -182,13 +206,14 @@ impl Marks {
                 std::mem::take(&mut self.whole).iter().for_each(&mut lose);
                 return self.members.take().inspect(|members| members.visit_unseen(effect, lose));
             }
-            Place::Ttl => self.take(None, |mark| is_ttl(mark.last.op())).iter().for_each(lose),
+            Place::Ttl => self.take(None, Mark::is_ttl).iter().for_each(lose),
             Place::Member(member) => {
-                let is_replaced = |mark: &Mark| !is_ttl(effect.op()) || is_ttl(mark.last.op());
+                let is_replaced = |mark: &Mark| !effect.op().sets_ttl() || mark.is_ttl();
                 self.take(Some(member), is_replaced).iter().for_each(lose);
             }
             Place::Path([]) => {
-                self.take(None, |mark| !is_ttl(mark.last.op())).iter().for_each(&mut lose);
+                // A new root replaces the whole document, but keeps the key's TTL.
+                self.take(None, |mark| !mark.is_ttl()).iter().for_each(&mut lose);
                 return self.members.take().inspect(|members| members.visit_unseen(effect, lose));
             }
             Place::Path(path) => {
@@ -196,21 +221,29 @@ impl Marks {
                     self.take(Some(name.as_bytes()), |_| true).iter().for_each(&mut lose);
                 }
             }
-            Place::Bits(bits) => {
-                let near = name_of(bits.start.saturating_sub(self.bits_max), 0)..name_of(bits.end, 0);
-                for name in self.members.as_ref()?.names_in(&near) {
-                    let (bounds, _) = name.as_bytes().as_chunks::<8>();
-                    let &[first, end] = bounds else { continue };
-                    let (first, end) = (u64::from_be_bytes(first), u64::from_be_bytes(end));
-                    if bits.start <= first && end <= bits.end {
-                        self.take(Some(name.as_bytes()), |_| true).iter().for_each(&mut lose);
-                    } else if bits.start < end {
-                        self.of_member(name.as_bytes()).into_iter().for_each(&mut lose);
-                    }
-                }
-            }
+            Place::Bits(bits) => self.replace_bits(bits, lose),
         }
         None
+    }
+
+    /// Calls `lose` with the marks that overlap a range of bits. Those that reach beyond it stay, because
+    /// their other bits can still lose.
+    fn replace_bits(&mut self, bits: &Range<u64>, mut lose: impl FnMut(&Mark)) {
+        let Some(members) = &self.members else { return };
+
+        // No range that starts earlier is long enough to overlap.
+        let near = name_of(bits.start.saturating_sub(self.bits_max), 0)..name_of(bits.end, 0);
+        for name in members.names_in(&near) {
+            let (bounds, _) = name.as_bytes().as_chunks::<8>();
+            let &[first, end] = bounds else { continue };
+            let marked = u64::from_be_bytes(first)..u64::from_be_bytes(end);
+
+            if bits.start <= marked.start && marked.end <= bits.end {
+                self.take(Some(name.as_bytes()), |_| true).iter().for_each(&mut lose);
+            } else if bits.start < marked.end {
+                self.of_member(name.as_bytes()).into_iter().for_each(&mut lose);
+            }
+        }
     }
 
     /// Removes the marks of the deletions that a write to the key or to a member undoes, and calls `lose`
@@ -235,7 +268,7 @@ impl Marks {
 
     /// The marks of the writes of the whole value.
     pub(crate) fn of_value(&self) -> impl Iterator<Item = &Mark> {
-        self.whole.iter().filter(|mark| !mark.is_removal() && !is_ttl(mark.last.op()))
+        self.whole.iter().filter(|mark| !mark.is_removal() && !mark.is_ttl())
     }
 
     pub(crate) fn of_member(&self, member: &[u8]) -> SmallVec<&Mark, 2> {
@@ -247,7 +280,7 @@ impl Marks {
         self.members.iter().flat_map(move |members| members.iter_from(at)).map(|(_, mark)| mark)
     }
 
-    /// The number of those marks.
+    /// The number of the marks of all members.
     pub(crate) fn member_count(&self) -> usize {
         self.members.as_ref().map_or(0, |members| members.len())
     }
@@ -278,8 +311,4 @@ impl Marks {
             *budget -= 1;
         }
     }
-}
-
-fn is_ttl(op: Op) -> bool {
-    matches!(op, Op::Ttl | Op::MemberTtl)
 }
