@@ -28,15 +28,17 @@ impl Bases {
             .or_insert_with(|| find(keyspace, at, header, Some(time_ms)).unwrap_or_default());
     }
 
+    /// Notes a key that a write of this changeset has read.
     pub(super) fn note_read(&mut self, keyspace: &Keyspace, at: &DbKey, header: &Header) {
         self.read.entry(at.clone()).or_insert_with(|| find(keyspace, at, header, None).unwrap_or_default());
     }
 
     /// Gives the keys of a write their bases, and their last values in the removed region.
     pub(super) fn complete(&self, keyspace: &Keyspace, write: &mut Footprint) {
-        for (at, key) in write.keys.iter_mut().filter(|(at, _)| at.0 < keyspace.databases()) {
+        for (at @ (db, name), key) in write.keys.iter_mut().filter(|((db, _), _)| *db < keyspace.databases())
+        {
             key.base = self.written.get(at).or(self.read.get(at)).copied().unwrap_or_default();
-            key.lost_value = Some(keyspace.preview_of(at.0, &at.1));
+            key.lost_value = Some(keyspace.preview_of(*db, name));
         }
     }
 }
@@ -54,7 +56,7 @@ fn find(keyspace: &Keyspace, (db, key): &DbKey, header: &Header, written_ms: Opt
     let in_checkpoint = checkpoint.and_then(|state| state.keys.get(id));
     let history = match written_ms {
         Some(time_ms) => {
-            // Otherwise the base includes the void effect.
+            // The base of a history is of no use once it includes the void effect.
             let is_unfolded = |history: &&KeyHistory| {
                 history.effects.iter().any(|effect| effect.order() == (time_ms, header.region))
             };
@@ -65,16 +67,19 @@ fn find(keyspace: &Keyspace, (db, key): &DbKey, header: &Header, written_ms: Opt
         }
         None => match in_checkpoint.or(live.get(id)) {
             Some(history) => history,
+            // No effect has changed the key lately.
             None => return Some(keyspace.current_base(*db, key)),
         },
     };
 
+    // The changeset has found the base with the effects that it had seen.
     let mut seen = Vec::from_iter(history.effects.iter().filter(|effect| effect.is_in(&header.seen)));
     seen.sort_by_key(|effect| effect.order());
     let mut stored = history.base.clone();
     for effect in seen {
         run(&mut stored, effect, &keyspace.settings.rules);
     }
+
     expire(&mut stored, written_ms.unwrap_or(header.closed_ms), &keyspace.settings.rules);
     Some(stored.map_or(Base::Missing, |stored| keyspace.base_of(Some(&stored.value), stored.expiry_ms)))
 }

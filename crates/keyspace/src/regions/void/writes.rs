@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 
 use super::encoded;
 use super::scripts::{Write, as_request};
@@ -25,6 +25,7 @@ pub(super) struct VoidWrite {
     pub(super) has_decided: bool,
     /// It is a script, or has read a key.
     pub(super) has_read: bool,
+    /// The keys with a member whose TTL it has changed. Earlier writes have already set that TTL.
     pub(super) netted_keys: BTreeSet<DbKey>,
     has_unnamed_reads: bool,
     /// The queues in which it has added jobs or used QJOB, and the numbers by which their net changes need
@@ -33,8 +34,11 @@ pub(super) struct VoidWrite {
     pub(super) additions: Vec<usize>,
     /// `None` for a key that it has replaced before any change of its TTL.
     pub(super) earlier_ttls: BTreeMap<DbKey, Option<EarlierTtl>>,
+    /// The number of its effects, with those that have no command.
     effects: usize,
+    /// The time of its last effect.
     time_ms: u64,
+    /// Its ONCE session and request.
     request: Option<(u64, Executed)>,
 }
 
@@ -53,10 +57,14 @@ impl Grouping {
 
     /// Counts an effect, and returns its write.
     pub(super) fn add_effect(&mut self, time_ms: u64) -> &mut VoidWrite {
-        let continues = self.writes.last().is_some_and(|last| match self.in_request {
-            // A request that has blocked or failed has no end.
-            true => last.effects == 0 || last.time_ms == time_ms,
-            false => !self.has_transaction_notes && last.request.is_none() && last.time_ms == time_ms,
+        let continues = self.writes.last().is_some_and(|last| {
+            let is_same_time = last.time_ms == time_ms;
+            if self.in_request {
+                // A request that has blocked or failed has no end.
+                last.effects == 0 || is_same_time
+            } else {
+                !self.has_transaction_notes && last.request.is_none() && is_same_time
+            }
         });
         if !continues {
             self.writes.push(VoidWrite::default());
@@ -84,11 +92,13 @@ impl Grouping {
         self.writes.last_mut().expect("there is a write")
     }
 
+    /// Begins the write of a ONCE request.
     pub(super) fn begin_request(&mut self) {
         self.writes.push(VoidWrite::default());
         self.in_request = true;
     }
 
+    /// Ends the write of a ONCE request, unless a later effect has already begun another write.
     pub(super) fn end_request(&mut self, session: u64, request: Executed) {
         if std::mem::take(&mut self.in_request) {
             self.last().request = Some((session, request));
@@ -109,25 +119,9 @@ impl Grouping {
             let previous = self.writes[first..].last_mut();
             // A request stays apart from the effects of timers and of the blocked clients that it has served.
             if let Some(whole) = previous.filter(|whole| whole.request.is_none() && part.request.is_none()) {
-                whole.lines.append(&mut part.lines);
-                whole.keys.append(&mut part.keys);
-                whole.queues.extend(part.queues);
-                whole.netted_keys.extend(part.netted_keys);
-                for (at, ttl) in part.earlier_ttls {
-                    whole.earlier_ttls.entry(at).or_insert(ttl);
-                }
-                whole.has_decided |= part.has_decided;
-                whole.effects += part.effects;
+                whole.append(part);
             } else {
-                part.has_decided |= reads.is_some();
-                part.has_read = reads.is_some();
-                for at in reads.unwrap_or_default() {
-                    if at.0 == NOTE_DB {
-                        part.has_unnamed_reads = true;
-                    } else {
-                        part.keys.push(at.clone());
-                    }
-                }
+                part.note_reads(reads);
                 self.writes.push(part);
             }
         }
@@ -135,6 +129,39 @@ impl Grouping {
 }
 
 impl VoidWrite {
+    /// Adds a later part of the same transaction.
+    fn append(&mut self, mut part: Self) {
+        debug_assert!(
+            self.additions.is_empty() && part.additions.is_empty(),
+            "only whole writes get numbers"
+        );
+        self.lines.append(&mut part.lines);
+        self.keys.append(&mut part.keys);
+        self.queues.extend(part.queues);
+        self.netted_keys.extend(part.netted_keys);
+        self.has_decided |= part.has_decided;
+        self.effects += part.effects;
+
+        // The TTL before the transaction is the one before its first part.
+        for (at, ttl) in part.earlier_ttls {
+            self.earlier_ttls.entry(at).or_insert(ttl);
+        }
+    }
+
+    /// Takes the keys that its transaction has read, or `None` if that has not decided on data.
+    fn note_reads(&mut self, reads: Option<&[DbKey]>) {
+        self.has_decided |= reads.is_some();
+        self.has_read = reads.is_some();
+        for at @ (db, _) in reads.unwrap_or_default() {
+            // This database stands for keys that the command does not name.
+            if *db == NOTE_DB {
+                self.has_unnamed_reads = true;
+            } else {
+                self.keys.push(at.clone());
+            }
+        }
+    }
+
     /// Its footprint without bases, and its commands.
     pub(super) fn finish(self) -> (Footprint, Commands) {
         let earlier_ttls = self.earlier_ttls.into_iter().filter_map(|(at, ttl)| Some((at, ttl?))).collect();
@@ -144,17 +171,25 @@ impl VoidWrite {
             netted_keys: self.netted_keys,
             ..Footprint::default()
         };
-        footprint.hazards.extend(self.has_unnamed_reads.then_some(Hazard::UnnamedReads));
-        for (mut db, line) in self.lines.iter().map(|(db, line)| (*db, line)) {
+        if self.has_unnamed_reads {
+            footprint.hazards.insert(Hazard::UnnamedReads);
+        }
+        for (db, line) in &self.lines {
+            let mut db = *db;
             footprint.add(&mut db, &slices(line));
         }
+
         if self.has_decided {
-            for at in self.keys.into_iter().filter(|_| !is_injected(Bug::ReplayIgnoresReads)) {
+            for at in self.keys {
+                inject!(ReplayIgnoresReads => continue);
                 footprint.keys.entry(at).or_default();
             }
         }
+        // A write that is more than plain additions depends on all its keys, also on those that it adds to.
         if self.has_decided || footprint.keys.values().any(|key| key.is_checked) {
-            footprint.keys.values_mut().for_each(|key| key.is_checked = true);
+            for key in footprint.keys.values_mut() {
+                key.is_checked = true;
+            }
         }
 
         let mut lines = self.lines;
