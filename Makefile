@@ -11,7 +11,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Cargo resolves dependency features from the packages that a command names, and compiles each feature set separately. To share one
 # build, every test command names all packages and at least one test or example.
 ALL := --workspace --locked
-export RUSTC_WRAPPER ?= $(CURDIR)/tests/rustc-wrapper
+export RUSTC_WRAPPER ?= $(CURDIR)/tools/rustc-wrapper
 # Test selection: TESTS takes files or directories for e2e, and FILTER a substring of a test name for unit and check. Only the command
 # line can set them, so that an environment variable of the same name cannot skip tests.
 TESTS := tests

@@ -230,7 +230,9 @@ libfuzzer_sys::fuzz_target!(
             // The operating system crashes too. Everything written so far was synced.
             disk.crash(&mut Rng(1));
         }
-        if choice & 64 != 0 && let Ok((log, _)) = Log::open_read_only(disk.clone(), Path::new(DIR), options()) {
+        if choice & 64 != 0
+            && let Ok((log, _)) = Log::open_read_only(disk.clone(), Path::new(DIR), options())
+        {
             if is_unforged {
                 check(&log, written, &[]);
             }

@@ -88,7 +88,10 @@ fn table<'a>(samples: impl Iterator<Item = &'a Sample>) -> Value {
         })
         .collect();
     json!({
-        "fields": ["at", "commands", "errors", "write50", "write99", "read50", "read99", "memory", "clients", "leader"],
+        "fields": [
+            "at", "commands", "errors", "write50", "write99", "read50", "read99", "memory", "clients",
+            "leader"
+        ],
         "rows": rows,
     })
 }

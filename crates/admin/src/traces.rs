@@ -57,8 +57,10 @@ async fn export(mut receiver: Receiver<BatchTrace>, url: reqwest::Url, node: Str
     while receiver.recv_many(&mut passages, EXPORT_BATCH_MAX).await > 0 {
         let spans: Vec<Value> = passages.drain(..).flat_map(|passage| spans(&passage, &node)).collect();
         let body = json!({ "resourceSpans": [{
-            "resource": { "attributes": [text("service.name", "quorate"), text("service.instance.id", &node)] },
-            "scopeSpans": [{ "scope": { "name": "quorate", "version": env!("CARGO_PKG_VERSION") }, "spans": spans }],
+            "resource":
+                { "attributes": [text("service.name", "quorate"), text("service.instance.id", &node)] },
+            "scopeSpans":
+                [{ "scope": { "name": "quorate", "version": env!("CARGO_PKG_VERSION") }, "spans": spans }],
         }] });
         let request =
             client.post(url.clone()).header("content-type", "application/json").body(body.to_string());
@@ -100,8 +102,10 @@ fn spans(passage: &BatchTrace, node: &str) -> Vec<Value> {
     ];
     let span = |name: &str, parent: &str, kind: u8, (begin, end): (Instant, Instant)| {
         json!({
-            "traceId": trace, "spanId": hex::encode(&derive_id(passage, &format!("{name} {node}"))[..8]), "parentSpanId": parent,
-            "name": name, "kind": kind, "startTimeUnixNano": at(begin), "endTimeUnixNano": at(end), "attributes": about,
+            "traceId": trace, "spanId": hex::encode(&derive_id(passage, &format!("{name} {node}"))[..8]),
+            "parentSpanId": parent,
+            "name": name, "kind": kind, "startTimeUnixNano": at(begin), "endTimeUnixNano": at(end),
+            "attributes": about,
         })
     };
     let (begun, done) = passage.applied;

@@ -38,7 +38,7 @@ pub use getters::{
     AnnounceRole, Appendfsync, BusTlsMode, BytesOrPercent, ClientCertMode, DebugAccess, LogLevel,
 };
 pub use kind::{Kind, Unit};
-pub use markdown::markdown;
+pub use markdown::reference_pages;
 pub use origins::{Origin, WritePolicy};
 pub use output_limits::{OutputLimit, OutputLimits};
 pub use parameters::{Mutability, PARAMETERS, Parameter, SECRET_SHOWN, Scope, find, nearest};

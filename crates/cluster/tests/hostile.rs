@@ -35,7 +35,9 @@ proptest! {
             } else {
                 // The displayed value round-trips.
                 let text = config.get(parameter.name).unwrap();
-                prop_assert!(config.set_at_start(parameter.name, &text).is_ok(), "{} = {:?}", parameter.name, text);
+                prop_assert!(
+                    config.set_at_start(parameter.name, &text).is_ok(), "{} = {:?}", parameter.name, text
+                );
                 prop_assert_eq!(config.get(parameter.name).unwrap(), text);
                 let _whatever = config.check();
             }
@@ -49,8 +51,12 @@ proptest! {
     #[test]
     fn any_file(lines in proptest::collection::vec(
         prop_oneof![
-            4 => (0..PARAMETERS.len(), any_value()).prop_map(|(n, value)| format!("{} = {value:?}", PARAMETERS[n].name)),
-            2 => (0..PARAMETERS.len(), any_value()).prop_map(|(n, value)| format!("{} = {value}", PARAMETERS[n].name)),
+            4 => (0..PARAMETERS.len(), any_value()).prop_map(
+                |(n, value)| format!("{} = {value:?}", PARAMETERS[n].name)
+            ),
+            2 => (0..PARAMETERS.len(), any_value()).prop_map(
+                |(n, value)| format!("{} = {value}", PARAMETERS[n].name)
+            ),
             1 => "\\PC{0,40}",
             1 => Just("[table]".to_owned()),
         ],

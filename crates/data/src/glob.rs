@@ -449,7 +449,9 @@ mod tests {
 
         #[test]
         fn both_matchers_agree_on_patterns_with_many_parts(
-            pattern in prop::collection::vec(prop::sample::select(vec!["a", "b", "A", "?", "*", "*", "[ab]", "[^a]", "[", "\\b"]), 0..14),
+            pattern in prop::collection::vec(
+                prop::sample::select(vec!["a", "b", "A", "?", "*", "*", "[ab]", "[^a]", "[", "\\b"]), 0..14
+            ),
             text in prop::collection::vec(prop::sample::select(vec![b'a', b'b', b'c', b'[']), 1..20),
             ignore_case: bool,
         ) {

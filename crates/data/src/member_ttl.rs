@@ -4,7 +4,8 @@
 //! member also removes its TTL. In a snapshot, a value with TTLs has its own type tag and these fields:
 //!
 //! ```text
-//! (expiry time u64, member) for each member with a TTL, earliest first; an empty field; the fields of the plain type
+//! (expiry time u64, member) for each member with a TTL, earliest first;
+//! an empty field; the fields of the plain type
 //! ```
 
 use std::borrow::Cow;

@@ -17,11 +17,7 @@ fn the_document_follows_the_lists() {
         std::fs::write(&path, markdown()).unwrap();
     }
     let document = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(
-        document == markdown(),
-        "docs/reference/redis-commands.md is out of date: UPDATE_DOCS=1 cargo test -p quorate-keyspace \
-         --test compatibility_doc"
-    );
+    assert!(document == markdown(), "docs/reference/redis-commands.md is out of date: run `make docs`");
 }
 
 /// The commands of the table, without what Redis does not have: QUORATE, and the words behind DEBUG, which

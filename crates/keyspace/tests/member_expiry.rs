@@ -161,7 +161,11 @@ fn expiry_is_a_change_that_reads_wait_for_and_that_notifies() {
     assert_eq!(r.exec(&[watch], &["HLEN h"]), "nil-array");
     let events = r.keyspace.take_events();
     assert!(
-        matches!(&events[..], [KeyspaceEvent::Message { message, .. }, KeyspaceEvent::Changed { by: None, .. }] if **message == *b"1:h|1:a,1:b"),
+        matches!(
+            &events[..],
+            [KeyspaceEvent::Message { message, .. }, KeyspaceEvent::Changed { by: None, .. }]
+                if **message == *b"1:h|1:a,1:b"
+        ),
         "{events:?}"
     );
     assert_eq!(r.keyspace.next_expiry(), None);

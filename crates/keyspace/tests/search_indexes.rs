@@ -139,13 +139,27 @@ proptest! {
     #[test]
     fn every_accepted_definition_is_read_back(
         fields in prop::collection::vec((
-            select(&["a", "as", "text", "weight", "separator", "unf", "sortable", "nostem", "phonetic", ""][..]),
+            select(
+                &["a", "as", "text", "weight", "separator", "unf", "sortable", "nostem", "phonetic", ""][..]
+            ),
             select(&["", " AS tag", " AS weight", " AS b"][..]),
             select(&["TEXT", "TAG", "NUMERIC", "VECTOR FLAT 6 TYPE INT8 DIM 1 DISTANCE_METRIC L2"][..]),
-            select(&["", "", " SORTABLE", " INDEXMISSING", " WEIGHT 1e-320", " SEPARATOR ;", " NOINDEX SORTABLE UNF"][..]),
+            select(
+                &[
+                    "",
+                    "",
+                    " SORTABLE",
+                    " INDEXMISSING",
+                    " WEIGHT 1e-320",
+                    " SEPARATOR ;",
+                    " NOINDEX SORTABLE UNF"
+                ][..]
+            ),
         ), 1..4),
     ) {
-        let fields = Vec::from_iter(fields.iter().map(|(name, alias, kind, options)| format!("{name}{alias} {kind}{options}")));
+        let fields = Vec::from_iter(
+            fields.iter().map(|(name, alias, kind, options)| format!("{name}{alias} {kind}{options}"))
+        );
         let mut r = Replica::new(1);
         r.run(0, &format!("FT.CREATE whole SCHEMA {}", fields.join(" ")));
         r.run(0, "FT.CREATE altered SCHEMA first GEO");

@@ -224,7 +224,9 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_snapshot_is_refused(at in any::<prop::sample::Index>(), bits in 1..=255_u8, cut in any::<bool>()) {
+    fn a_damaged_snapshot_is_refused(
+        at in any::<prop::sample::Index>(), bits in 1..=255_u8, cut in any::<bool>()
+    ) {
         let mut snapshot = sample();
         let at = at.index(snapshot.len());
         snapshot[at] ^= bits;
@@ -237,7 +239,9 @@ proptest! {
     }
 
     #[test]
-    fn hostile_bytes_are_an_error_at_worst(frames in proptest::collection::vec((0..11_u8, proptest::collection::vec(any::<u8>(), 0..60)), 0..20)) {
+    fn hostile_bytes_are_an_error_at_worst(
+        frames in proptest::collection::vec((0..11_u8, proptest::collection::vec(any::<u8>(), 0..60)), 0..20)
+    ) {
         // A good beginning, then any frames.
         let good = Replica::new(1).snapshot();
         let begin = 5 + u32::from_le_bytes(good[1..5].try_into().unwrap()) as usize;

@@ -28,7 +28,10 @@ pub trait Footprint: Send + Sync + 'static {
 #[macro_export]
 macro_rules! relocate_all {
     ($mover:expr; $($part:expr),+) => {
-        $mover.each(&mut [$($part as &mut dyn $crate::Footprint),+], |part, mover| $crate::Footprint::relocate(&mut **part, mover))
+        $mover.each(
+            &mut [$($part as &mut dyn $crate::Footprint),+],
+            |part, mover| $crate::Footprint::relocate(&mut **part, mover)
+        )
     };
 }
 

@@ -1,4 +1,5 @@
-//! [`Mover`]: copies allocations out of pages that are mostly empty, so that the allocator can release those pages.
+//! [`Mover`]: copies allocations out of pages that are mostly empty, so that the allocator can release those
+//! pages.
 //!
 //! Only memory with one owner is moved, and its length and its capacity stay the same.
 

@@ -13,7 +13,9 @@ pub fn prefetch<T>(address: *const T) {
     #[cfg(target_arch = "aarch64")]
     // SAFETY: the instruction is a hint that never faults.
     unsafe {
-        std::arch::asm!("prfm pldl1keep, [{0}]", in(reg) address, options(nostack, readonly, preserves_flags));
+        std::arch::asm!(
+            "prfm pldl1keep, [{0}]", in(reg) address, options(nostack, readonly, preserves_flags)
+        );
     }
     let _ = address;
 }

@@ -150,8 +150,8 @@ impl Link {
         let response = response.or_else(|error| {
             if error.to_string().starts_with("ERR unknown") { Ok(Value::Null) } else { Err(error) }
         })?;
-        let Some([Value::Simple(cluster), Value::Int(node), Value::Int(start), Value::Int(is_in), more @ ..]) =
-            response.as_array()
+        let [Value::Simple(cluster), Value::Int(node), Value::Int(start), Value::Int(is_in), more @ ..] =
+            response.as_array().unwrap_or_default()
         else {
             return Err(io::Error::other(
                 "the server is not a Quorate node, or its version does not support proxies",

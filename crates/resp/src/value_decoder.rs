@@ -394,9 +394,9 @@ mod tests {
         );
         check("!6\r\nERR\r\nx\r\n", Value::Error("ERR\r\nx".into()));
         check("=6\r\ntxt:hi\r\n", Value::Verbatim { format: *b"txt", text: b"hi".to_vec() });
-        assert!(
-            matches!(decode_with(ValueLimits::default(), b",nan\r\n"), Ok(Some(Value::Double(x))) if x.is_nan())
-        );
+        assert!(matches!(
+            decode_with(ValueLimits::default(), b",nan\r\n"), Ok(Some(Value::Double(x))) if x.is_nan()
+        ));
     }
 
     #[test]

@@ -84,7 +84,9 @@ fn decode(stream: &[u8], piece_bytes: usize, limits: ValueLimits) -> (Vec<Value>
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(
+        ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() }
+    )]
 
     #[test]
     fn values_survive_a_round_trip(values in vec(any_value(), 1..4), piece_bytes in 1..100_usize) {
@@ -104,7 +106,8 @@ proptest! {
         piece_bytes in 1..50_usize,
     ) {
         let stream: String = pieces.iter().flat_map(|(line, end)| [line.as_str(), end]).collect();
-        let limits = ValueLimits { bulk_bytes: 50, line_bytes: 20, elements: 500, depth: 5, reply_bytes: 1000 };
+        let limits =
+            ValueLimits { bulk_bytes: 50, line_bytes: 20, elements: 500, depth: 5, reply_bytes: 1000 };
         // Debug output, because NaN is not equal to itself.
         let decoded = |piece_bytes| format!("{:?}", decode(stream.as_bytes(), piece_bytes, limits));
         prop_assert_eq!(decoded(piece_bytes), decoded(stream.len().max(1)));
@@ -117,7 +120,9 @@ proptest! {
 
     #[test]
     fn a_double_reads_back_as_itself(bits in any::<u64>(), size in -30..30_i32, digits in any::<i32>()) {
-        for number in [f64::from_bits(bits), f64::from(digits) * 10_f64.powi(size), f64::from(digits) / 1000.0] {
+        for number in [
+            f64::from_bits(bits), f64::from(digits) * 10_f64.powi(size), f64::from(digits) / 1000.0
+        ] {
             let text = DoubleText::new(number);
             let text = str::from_utf8(text.as_bytes()).unwrap();
             let read: f64 = text.parse().unwrap();

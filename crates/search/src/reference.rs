@@ -118,7 +118,8 @@ impl<'a> Document<'a> {
             Condition::Phrase(phrase) if phrase.spans_values => self.has_phrase(&self.texts, phrase),
             Condition::Phrase(phrase) => self.texts.chunks(1).any(|text| self.has_phrase(text, phrase)),
             Condition::Tag(field, patterns) => matches!(&self.values[*field],
-                Values::Tags(tags) if tags.iter().any(|tag| patterns.iter().any(|pattern| pattern.matches(tag)))),
+                Values::Tags(tags)
+                    if tags.iter().any(|tag| patterns.iter().any(|pattern| pattern.matches(tag)))),
             Condition::Range(field, range) => matches!(&self.values[*field],
                 Values::Numbers(numbers) if numbers.iter().any(|number| range.contains(number))),
             Condition::Geo(field, circle) => matches!(&self.values[*field],

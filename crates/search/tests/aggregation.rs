@@ -304,9 +304,10 @@ fn too_many_rows_are_an_error_but_can_be_counted() {
         budget::finish(pipeline.run(index.schema(), hits, options, &Budget::default()))
     };
     assert!(run("*").is_err_and(|error| error.text().contains("more than 1000000 rows")));
-    assert!(
-        matches!(run("* GROUPBY 0 REDUCE COUNT 0 AS n"), Ok(Output::Reply(reply)) if show(&reply) == "[:1 [n 1000001]]")
-    );
+    assert!(matches!(
+        run("* GROUPBY 0 REDUCE COUNT 0 AS n"),
+        Ok(Output::Reply(reply)) if show(&reply) == "[:1 [n 1000001]]"
+    ));
 }
 
 #[test]

@@ -9,7 +9,7 @@
 //!   time / TERM   0                 1.4               2                2.3          2.5               3
 //!   leader        loses the third   loses the voter                    lease ends
 //!   voter                           restarted                                       may vote again
-//!   third         isolated                            campaigns                                       campaigns again
+//!   third         isolated                            campaigns                                   again
 //! ```
 //!
 //! With the guard, no other node becomes leader before 2.5, when the lease has expired. Without it (the bug

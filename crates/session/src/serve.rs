@@ -270,7 +270,8 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
             Ok(result) => result.and(Err(io::Error::other(why_stopped(&cluster)))),
             Err(panic) => Err(io::Error::other(format!("the replica task failed: {panic}"))),
         },
-        ended = shards.keep_open(&cluster, of_shard) => ended.and(Err(io::Error::other(why_stopped(&cluster)))),
+        ended =
+            shards.keep_open(&cluster, of_shard) => ended.and(Err(io::Error::other(why_stopped(&cluster)))),
         result = main => result,
         () = stopping => Ok(()),
         fenced = cluster.fenced() => Err(io::Error::other(fenced)),

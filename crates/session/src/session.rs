@@ -522,7 +522,8 @@ async fn wait_for(
         tokio::select! {
             biased;
             () = &mut *work => return Ok(()),
-            read = wait_for_event(stream, connection, room.then_some(&mut *decoder)) => received(connection, read?),
+            read = wait_for_event(stream, connection, room.then_some(&mut *decoder)) =>
+                received(connection, read?),
         }
     }
 }

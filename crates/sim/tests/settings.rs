@@ -143,9 +143,9 @@ fn full_digests_are_equal_and_see_what_was_written() {
     };
     let before = all(&mut c);
     let Value::Array(fields) = &before[0] else { panic!("{before:?}") };
-    assert!(
-        matches!((&fields[0], &fields[1]), (Value::Int(index), Value::Bulk(d)) if *index > 200 && d.len() == 32)
-    );
+    assert!(matches!(
+        (&fields[0], &fields[1]), (Value::Int(index), Value::Bulk(d)) if *index > 200 && d.len() == 32
+    ));
     assert!(before.iter().all(|digest| *digest == before[0]), "{before:?}");
     ask(&mut c, 2, "SET key0 other");
     assert!(c.wait_until_equal_digests(SECOND));

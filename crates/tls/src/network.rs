@@ -167,7 +167,9 @@ impl Listener for TlsListener {
             loop {
                 tokio::select! {
                     biased;
-                    Some(established) = self.handshakes.join_next() => if let Ok(Some(established)) = established {
+                    Some(established) = self.handshakes.join_next() => if let Ok(Some(established)) =
+                        established
+                    {
                         return Ok(established);
                     },
                     accepted = self.listener.accept(), if self.handshakes.len() < HANDSHAKES_MAX => {

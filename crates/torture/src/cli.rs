@@ -75,7 +75,12 @@ Examples:
 #[command(after_help = TORTURE_EXAMPLES)]
 pub struct Torture {
     /// Duration of the fault injection. The history is kept in memory, about 1 GB per hour
-    #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 60,
+        value_parser = clap::value_parser!(u64).range(1..=86_400)
+    )]
     pub seconds: u64,
 
     /// Number of regions, joined by a proxy with a round trip of 100 ms. Two are a primary and a standby;
@@ -96,15 +101,33 @@ pub struct Torture {
     pub(crate) shards: Option<u16>,
 
     /// Divide the nodes into this many groups, each with the only copies of its shards. Needs --shards
-    #[arg(long, value_name = "N", requires = "shards", conflicts_with_all = ["regions", "target"], value_parser = clap::value_parser!(u16).range(2..=3))]
+    #[arg(
+        long,
+        value_name = "N",
+        requires = "shards",
+        conflicts_with_all = ["regions", "target"],
+        value_parser = clap::value_parser!(u16).range(2..=3)
+    )]
     pub(crate) groups: Option<u16>,
 
     /// Store this many megabytes of strings before the clients start
-    #[arg(long, value_name = "N", default_value_t = 0, conflicts_with_all = ["regions", "target"], value_parser = clap::value_parser!(u64).range(..=16_384))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        conflicts_with_all = ["regions", "target"],
+        value_parser = clap::value_parser!(u64).range(..=16_384)
+    )]
     pub(crate) megabytes: u64,
 
     /// Store a queue with this many jobs before the clients start. Their scripts add to it
-    #[arg(long, value_name = "N", default_value_t = 0, conflicts_with_all = ["regions", "target"], value_parser = clap::value_parser!(u64).range(..=900_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        conflicts_with_all = ["regions", "target"],
+        value_parser = clap::value_parser!(u64).range(..=900_000)
+    )]
     pub(crate) jobs: u64,
 
     /// Faults to inject, separated by commas [default: all that this machine supports]
@@ -112,7 +135,12 @@ pub struct Torture {
     pub faults: Vec<FaultKind>,
 
     /// Number of clients
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 16,
+        value_parser = clap::value_parser!(u16).range(1..=1000)
+    )]
     pub clients: u16,
 
     /// Seed for the fault schedule and the workload. Process timing still varies [default: random, and
@@ -121,7 +149,12 @@ pub struct Torture {
     pub seed: Option<u64>,
 
     /// Time limit for recovery after the last fault, in seconds
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u64).range(1..=3600)
+    )]
     pub(crate) heal_within: u64,
 
     /// Run in this directory, which must be empty, and keep it afterwards

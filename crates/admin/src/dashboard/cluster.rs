@@ -72,7 +72,9 @@ impl ClusterView {
             json!({
                 "id": id,
                 "is_drained": self.cluster.is_drained(id),
-                "disk": disk.map(|disk| json!({ "free": disk.free, "least": disk.least, "is_short": disk.is_short })),
+                "disk": disk.map(
+                    |disk| json!({ "free": disk.free, "least": disk.least, "is_short": disk.is_short })
+                ),
                 "report": report.map(|(_, report)| &report.figures),
                 "report_age_ms": report.map(|(at, _)| at.elapsed().as_millis() as u64),
             })
@@ -84,7 +86,13 @@ impl ClusterView {
             .map(|voters| json!({ "voters": voters.current, "planned": voters.planned }))
             .collect();
         let outages = self.stats.history(u64::MAX)["outages"].take();
-        json!({ "now_ms": quorate_env::wall_ms(), "status": status, "nodes": nodes, "logs": logs, "outages": outages })
+        json!({
+            "now_ms": quorate_env::wall_ms(),
+            "status": status,
+            "nodes": nodes,
+            "logs": logs,
+            "outages": outages
+        })
     }
 
     /// The largest queues of all nodes. A queue appears once for each node that hosts it.

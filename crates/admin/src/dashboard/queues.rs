@@ -53,7 +53,9 @@ pub(super) async fn list(
             // A queue may have been deleted since the statistics.
             if reply != Preview::Null {
                 let (counts, error) = (counts(&reply, *oldest_ms), reply.as_error());
-                queues.push(json!({ "db": db, "name": show(key), "id": url_encoded(key), "counts": counts, "error": error }));
+                queues.push(json!({
+                    "db": db, "name": show(key), "id": url_encoded(key), "counts": counts, "error": error
+                }));
             }
         }
     }

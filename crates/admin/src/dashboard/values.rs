@@ -135,9 +135,9 @@ async fn string(client: &mut InProcessClient, name: &[u8], from: u64) -> anyhow:
     let part = client.call(&[b"GETRANGE", name, first.as_bytes(), last.as_bytes()]).await?;
     let part = part.whole().unwrap_or_default();
     let part = if from + STRING_BYTES < length { whole_characters(part) } else { part };
-    Ok(
-        json!({ "length": length, "value": show(part), "cursor": cursor_at(from + part.len() as u64, length) }),
-    )
+    Ok(json!({
+        "length": length, "value": show(part), "cursor": cursor_at(from + part.len() as u64, length)
+    }))
 }
 
 async fn collection(

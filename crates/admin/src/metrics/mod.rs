@@ -774,17 +774,15 @@ mod tests {
             std::fs::write(PATH, &out).unwrap();
         }
         let document = std::fs::read_to_string(PATH).unwrap_or_default();
-        assert!(
-            document == out,
-            "docs/reference/metrics.md is out of date: UPDATE_DOCS=1 cargo test -p quorate-admin \
-             the_document_lists_all"
-        );
+        assert!(document == out, "docs/reference/metrics.md is out of date: run `make docs`");
     }
 
     const INTRODUCTION: &str = "\
 # Metrics
 
-<!-- Generated from crates/admin/src/metrics/mod.rs: `UPDATE_DOCS=1 cargo test -p quorate-admin the_document_lists_all` -->
+<!-- Generated from crates/admin/src/metrics/mod.rs: `make docs` -->
+
+To monitor a node, scrape its metrics, or read them with `curl localhost:9379/metrics`.
 
 Each node serves Prometheus metrics at `/metrics` on its HTTP port (by default the client port + 3000). The format is OpenMetrics, or
 the Prometheus text format if `Accept` asks only for `text/plain`. Metric names are stable across releases. Those that begin with

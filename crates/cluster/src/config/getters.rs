@@ -251,7 +251,8 @@ getters! {
     replication_factor: usize = "replication-factor" size;
     /// How long all nodes must support a newer cluster version before it is activated; `None` waits for an
     /// operator.
-    upgrade_after: Option<Duration> = "upgrade-after" |slot| u64::try_from(slot.number()).ok().map(Duration::from_secs);
+    upgrade_after: Option<Duration> =
+        "upgrade-after" |slot| u64::try_from(slot.number()).ok().map(Duration::from_secs);
     /// The minimum number of voters besides the leader for writes to be accepted.
     min_replicas_to_write: usize = "min-replicas-to-write" size;
     /// Whether every node claims to be one standalone primary.
@@ -387,9 +388,11 @@ getters! {
     /// Whether new connections see a node of Redis Cluster.
     cluster_enabled: bool = "cluster-enabled" |slot| slot.number() != 0;
     /// The size in bytes from which COMMANDLOG records a request.
-    large_request_bytes: usize = "commandlog-request-larger-than" |slot| usize::try_from(slot.number()).unwrap_or(usize::MAX);
+    large_request_bytes: usize =
+        "commandlog-request-larger-than" |slot| usize::try_from(slot.number()).unwrap_or(usize::MAX);
     /// The size in bytes from which COMMANDLOG records a reply.
-    large_reply_bytes: usize = "commandlog-reply-larger-than" |slot| usize::try_from(slot.number()).unwrap_or(usize::MAX);
+    large_reply_bytes: usize =
+        "commandlog-reply-larger-than" |slot| usize::try_from(slot.number()).unwrap_or(usize::MAX);
     /// The maximum length of the log of large requests.
     large_requests_max_len: usize = "commandlog-large-request-max-len" size;
     /// The maximum length of the log of large replies.

@@ -1,15 +1,24 @@
-//! Generates docs/reference/parameters.md from the parameter table, grouped by subject.
+//! Generates two reference pages from the parameter table: Quorate's parameters by subject, and those that
+//! exist only for compatibility with Redis.
 
-use std::fmt::Write;
+use std::collections::BTreeMap;
 
 use super::parameters::{FIXED, Mutability, NO_EFFECT, PARAMETERS, Parameter, Scope};
 
 const HEAD: &str = "\
 # Configuration parameters
 
-<!-- Generated from crates/cluster/src/config/parameters.rs: `UPDATE_DOCS=1 cargo test -p quorate-cluster --test configuration_doc` -->
+<!-- Generated from crates/cluster/src/config/parameters.rs: `make docs` -->
 
-This page explains how to configure a node, and then lists [all parameters by subject](#parameters).
+To configure a node, give it parameters at startup, or change them while it runs:
+
+```sh
+quorate server --data-dir data --set maxmemory=2gb
+redis-cli CONFIG SET write-timeout 5s
+```
+
+This page lists [the parameters by subject](#parameters). [Redis configuration](redis-configuration.md) explains how a node reads a `redis.conf`, and
+why some parameters of Redis have no effect.
 
 ## Setting parameters
 
@@ -31,50 +40,6 @@ unchanged value. The log, `SLOWLOG` and `MONITOR` hide it. `CONFIG REWRITE` writ
 
 Every user of the host can read a password on the command line with `ps`. Put passwords in the environment, or in a file that only the node
 can read.
-
-## Redis configuration files
-
-`--config /etc/redis/redis.conf` accepts a file from Redis 6.2 to 8.8 or Valkey 8 to 9.1, including one written by `CONFIG REWRITE`.
-`include`, `user`, `aclfile` and `rename-command` are supported. The encoding can be UTF-8, or UTF-16 with a byte order mark.
-
-At startup the node logs every line that has no effect, every value that it replaces, and every `include` that matches no file. It refuses
-to start if a name is misspelled.
-
-| line | what the node does |
-|---|---|
-| `appendfsync everysec`, as in the stock file | applies it. Remove the line to get `always`, which loses nothing even if all hosts lose power at once |
-| `appendfsync no` | uses `everysec` |
-| `loglevel nothing` | uses `warning` |
-| `log-format legacy`, `logfmt` | uses `text` |
-| `maxmemory-policy allkeys-lrm`, `volatile-lrm` | uses `allkeys-lru`, `volatile-lru` |
-| `notify-keyspace-events` with `m`, `o`, `c`, `a` | publishes only the other event classes |
-| `tls-protocols` with `TLSv1`, `TLSv1.1` | offers the other listed versions, or TLSv1.2 if there are none |
-| `tls-auth-clients-user URI` | uses `off`: clients authenticate with `AUTH` |
-| a number outside the allowed range, such as `proto-max-bulk-len 1gb` | uses the nearest bound |
-| `availability-zone` | sets `zone` |
-| `loadmodule`, module parameters, and Redis or Valkey parameters that this page does not list | ignores them |
-| `dir` | uses it as the data directory. Redis files in it are neither read nor changed |
-| `port 0` or `bind \"\"`, with `unixsocket` and without `tls-port` | serves clients only on the socket. The cluster bus and HTTP keep their default ports, and HTTP shows no data without a client certificate |
-| `rename-command` | applies it, also to commands wrapped in `ONCE`. From cluster version 7 on, scripts and jobs follow the combined lines of all nodes |
-| ACL rules for commands that Quorate does not have (`+@topk`, `-vadd`), and `alldbs` | ignores them |
-| ACL rules `db=…` and `resetdbs` | denies that user or selector all commands, because Quorate's ACL rules apply to all databases |
-| `replicaof` | refuses to start. To add a node, use `join HOST:PORT` and `cluster-secret-file FILE` |
-| `port` above 55535 | refuses to start, because the cluster bus needs the port + 10000 |
-
-In TOML, users are a list: `user = [\"app on >secret ~app:* +@read\"]`.
-
-### Relative paths
-
-In a Redis configuration file, a relative `include` is resolved against the last `dir` before it. `aclfile`, `logfile`, `unixsocket` and the
-`tls-…` files are resolved against the last `dir` in the file. So are `tls-…` files given to `CONFIG SET`. If `--data-dir` overrides
-`dir`, the log file and the socket move with it.
-
-A path is resolved against the working directory in the following cases. The node logs the first three.
-
-- The file exists in the working directory and not in `dir`. For `cluster-secret-file`, a file in the working directory always wins.
-- The parent directory of the log file or socket exists in the working directory and not in `dir`.
-- The path is the socket of an existing node that has never had its socket in `dir`.
-- The file has no `dir`, or the path comes from TOML, the environment or the command line.
 
 ## Addresses
 
@@ -131,116 +96,181 @@ to, also in scripts and transactions. They do not protect everything, and all us
 - Sizes accept `kb`, `mb`, `gb` (powers of 1024) and `k`, `m`, `g` (powers of 1000). Milliseconds accept `ms` and `s`.
 ";
 
-const COLUMNS: &str =
-    "| parameter | default | values | scope | changes | description |\n|---|---|---|---|---|---|";
+const REDIS_HEAD: &str = "\
+# Redis configuration
 
-/// Selects the parameters of a subject.
-#[derive(Clone, Copy)]
-enum Members {
-    /// Names separated by spaces; a trailing `*` makes a name a prefix. Excludes parameters that exist only
-    /// for compatibility.
-    Named(&'static str),
-    /// The parameters whose description starts with this text.
-    Described(&'static str),
+<!-- Generated from crates/cluster/src/config/parameters.rs: `make docs` -->
+
+To start a node with the settings of a Redis server, name its configuration file:
+
+```sh
+quorate server --config /etc/redis/redis.conf
+```
+
+The node accepts a file from Redis 6.2 to 8.8 or Valkey 8 to 9.1, including one written by `CONFIG REWRITE`.
+`include`, `user`, `aclfile` and `rename-command` are supported. The encoding can be UTF-8, or UTF-16 with a byte order mark.
+
+At startup the node logs every line that has no effect, every value that it replaces, and every `include` that matches no file. It refuses
+to start if a name is misspelled.
+
+| line | what the node does |
+|---|---|
+| `appendfsync everysec`, as in the stock file | applies it. Remove the line to get `always`, which loses nothing even if all hosts lose power at once |
+| `appendfsync no` | uses `everysec` |
+| `loglevel nothing` | uses `warning` |
+| `log-format legacy`, `logfmt` | uses `text` |
+| `maxmemory-policy allkeys-lrm`, `volatile-lrm` | uses `allkeys-lru`, `volatile-lru` |
+| `notify-keyspace-events` with `m`, `o`, `c`, `a` | publishes only the other event classes |
+| `tls-protocols` with `TLSv1`, `TLSv1.1` | offers the other listed versions, or TLSv1.2 if there are none |
+| `tls-auth-clients-user URI` | uses `off`: clients authenticate with `AUTH` |
+| a number outside the allowed range, such as `proto-max-bulk-len 1gb` | uses the nearest bound |
+| `availability-zone` | sets `zone` |
+| `loadmodule`, module parameters, and Redis or Valkey parameters that neither this page nor [Parameters](parameters.md) lists | ignores them |
+| `dir` | uses it as the data directory. Redis files in it are neither read nor changed |
+| `port 0` or `bind \"\"`, with `unixsocket` and without `tls-port` | serves clients only on the socket. The cluster bus and HTTP keep their default ports, and HTTP shows no data without a client certificate |
+| `rename-command` | applies it, also to commands wrapped in `ONCE`. From cluster version 7 on, scripts and jobs follow the combined lines of all nodes |
+| ACL rules for commands that Quorate does not have (`+@topk`, `-vadd`), and `alldbs` | ignores them |
+| ACL rules `db=…` and `resetdbs` | denies that user or selector all commands, because Quorate's ACL rules apply to all databases |
+| `replicaof` | refuses to start. To add a node, use `join HOST:PORT` and `cluster-secret-file FILE` |
+| `port` above 55535 | refuses to start, because the cluster bus needs the port + 10000 |
+
+In TOML, users are a list: `user = [\"app on >secret ~app:* +@read\"]`.
+
+## Relative paths
+
+In a Redis configuration file, a relative `include` is resolved against the last `dir` before it. `aclfile`, `logfile`, `unixsocket` and the
+`tls-…` files are resolved against the last `dir` in the file. So are `tls-…` files given to `CONFIG SET`. If `--data-dir` overrides
+`dir`, the log file and the socket move with it.
+
+A path is resolved against the working directory in the following cases. The node logs the first three.
+
+- The file exists in the working directory and not in `dir`. For `cluster-secret-file`, a file in the working directory always wins.
+- The parent directory of the log file or socket exists in the working directory and not in `dir`.
+- The path is the socket of an existing node that has never had its socket in `dir`.
+- The file has no `dir`, or the path comes from TOML, the environment or the command line.
+";
+
+const COLUMNS: &str = "| parameter | default | values | scope | changes |";
+
+/// Whether a parameter exists only because Redis has it.
+fn is_for_compatibility(parameter: &Parameter) -> bool {
+    parameter.doc.starts_with(NO_EFFECT) || parameter.doc.starts_with(FIXED)
 }
 
-impl Members {
-    fn contains(self, parameter: &Parameter) -> bool {
-        match self {
-            Self::Described(prefix) => parameter.doc.starts_with(prefix),
-            Self::Named(_) if parameter.doc.starts_with(NO_EFFECT) || parameter.doc.starts_with(FIXED) => {
-                false
-            }
-            Self::Named(names) => names.split_whitespace().any(|name| match name.strip_suffix('*') {
-                Some(prefix) => parameter.name.starts_with(prefix),
-                None => parameter.name == name,
-            }),
-        }
-    }
+/// Whether a parameter belongs to a subject. `names` are separated by spaces, and a trailing `*` makes one a
+/// prefix.
+fn is_among(parameter: &Parameter, names: &str) -> bool {
+    let matches = |name: &str| match name.strip_suffix('*') {
+        Some(prefix) => parameter.name.starts_with(prefix),
+        None => parameter.name == name,
+    };
+    !is_for_compatibility(parameter) && names.split_whitespace().any(matches)
 }
 
 /// The headings of the tables, in page order.
-const SUBJECTS: &[(&str, Members)] = &[
-    (
-        "Network",
-        Members::Named("port bind announce cluster-port http-* unixsocket* cluster-announce-* tcp-*"),
-    ),
+const SUBJECTS: &[(&str, &str)] = &[
+    ("Network", "port bind announce cluster-port http-* unixsocket* cluster-announce-* tcp-*"),
     (
         "Clients",
-        Members::Named(
-            "timeout maxclients client-* proto-max-bulk-len announce-* sentinel-master-name \
+        "timeout maxclients client-* proto-max-bulk-len announce-* sentinel-master-name \
              tracking-table-max-keys notify-keyspace-events shutdown-drain moving-notice \
              quorum-loss-disconnect",
-        ),
     ),
-    ("TLS", Members::Named("tls-*")),
-    (
-        "Security",
-        Members::Named(
-            "protected-mode requirepass cluster-secret-file acl* enable-debug-command migrate-targets",
-        ),
-    ),
+    ("TLS", "tls-*"),
+    ("Security", "protected-mode requirepass cluster-secret-file acl* enable-debug-command migrate-targets"),
     (
         "Membership and placement",
-        Members::Named("join node-id role zone leader-zone replication-factor replace-after upgrade-after"),
+        "join node-id role zone leader-zone replication-factor replace-after upgrade-after",
     ),
     (
         "Raft and timeouts",
-        Members::Named(
-            "write-timeout heartbeat-interval election-timeout-* clock-* lease-reads \
+        "write-timeout heartbeat-interval election-timeout-* clock-* lease-reads \
              min-replicas-to-write",
-        ),
     ),
     (
         "Storage",
-        Members::Named(
-            "dir appendfsync appendonly disk-free-min log-direct-io segment-size snapshot-log-size \
+        "dir appendfsync appendonly disk-free-min log-direct-io segment-size snapshot-log-size \
              log-keep-size follower-log-max replay-time-max scrub-* discard-requests run-cross-shard-jobs",
-        ),
     ),
     (
         "Memory and eviction",
-        Members::Named(
-            "maxmemory* history-* lfu-* pending-writes-max queue-memory-limit host-memory request-* \
+        "maxmemory* history-* lfu-* pending-writes-max queue-memory-limit host-memory request-* \
              activedefrag active-defrag-cycle-min active-defrag-cycle-max active-defrag-ignore-bytes \
              active-defrag-threshold-*",
-        ),
     ),
-    ("Search", Members::Named("search-*")),
+    ("Search", "search-*"),
     (
         "Sharding and cores",
-        Members::Named(
-            "shards shard-logs shard-placement shard-groups cores move-* fetch-value-max balance-after \
+        "shards shard-logs shard-placement shard-groups cores move-* fetch-value-max balance-after \
              pipeline-order cluster-enabled redirect",
-        ),
     ),
-    ("Regions", Members::Named("region*")),
-    ("Backup", Members::Named("backup-*")),
-    ("Databases and encodings", Members::Named("databases hash-* set-* zset-* list-* stream-* hll-*")),
-    ("Scripts, jobs and cache origins", Members::Named("script-* user-jobs-max origin")),
+    ("Regions", "region*"),
+    ("Backup", "backup-*"),
+    ("Databases and encodings", "databases hash-* set-* zset-* list-* stream-* hll-*"),
+    ("Scripts, jobs and cache origins", "script-* user-jobs-max origin"),
     (
         "Logging and monitoring",
-        Members::Named("loglevel logfile log-format log-levels slowlog-* commandlog-* latency-* otlp-*"),
+        "loglevel logfile log-format log-levels slowlog-* commandlog-* latency-* otlp-*",
     ),
-    ("Redis parameters without effect", Members::Described(NO_EFFECT)),
-    ("Redis parameters with a fixed value", Members::Described(FIXED)),
 ];
 
-/// The whole document.
+/// The file names and the contents of the pages.
 #[must_use]
-pub fn markdown() -> String {
-    let mut out = HEAD.to_owned();
-    for (heading, members) in SUBJECTS {
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "\n### {heading}\n\n{COLUMNS}");
-        for parameter in PARAMETERS.iter().filter(|parameter| members.contains(parameter)) {
-            row(&mut out, parameter);
-        }
-    }
-    out
+pub fn reference_pages() -> [(&'static str, String); 2] {
+    [("parameters.md", parameters_page()), ("redis-configuration.md", redis_page())]
 }
 
-fn row(out: &mut String, parameter: &Parameter) {
+fn parameters_page() -> String {
+    let mut page = HEAD.to_owned();
+    for (heading, names) in SUBJECTS {
+        page += &format!("\n### {heading}\n\n{COLUMNS} description |\n|---|---|---|---|---|---|\n");
+        for parameter in PARAMETERS.iter().filter(|parameter| is_among(parameter, names)) {
+            page += &format!("{} {} |\n", row(parameter), parameter.doc);
+        }
+    }
+    page
+}
+
+fn redis_page() -> String {
+    let mut page = REDIS_HEAD.to_owned();
+    page += "\n\
+             ## Parameters without effect\n\
+             \n\
+             A node accepts and reports these parameters, and ignores their values.\n\
+             \n";
+    page += &list_by_reason(NO_EFFECT);
+
+    page += "\n\
+             ## Parameters with a fixed value\n\
+             \n\
+             `CONFIG SET` accepts only the default of these parameters.\n\
+             \n";
+    page += &list_by_reason(FIXED);
+
+    page += &format!("\n## Defaults and accepted values\n\n{COLUMNS}\n|---|---|---|---|---|\n");
+    for parameter in PARAMETERS.iter().filter(|parameter| is_for_compatibility(parameter)) {
+        page += &format!("{}\n", row(parameter));
+    }
+    page
+}
+
+/// Lists the parameters whose description is `prefix` and a reason, with one item for each reason.
+fn list_by_reason(prefix: &str) -> String {
+    let mut names_by_reason = BTreeMap::<&str, Vec<String>>::new();
+    for parameter in PARAMETERS {
+        if let Some(reason) = parameter.doc.strip_prefix(prefix) {
+            names_by_reason.entry(reason).or_default().push(format!("`{}`", parameter.name));
+        }
+    }
+
+    let item = |(reason, names): (&str, Vec<String>)| format!("- {}: {reason}\n", names.join(", "));
+    let mut items = Vec::from_iter(names_by_reason.into_iter().map(item));
+    items.sort();
+    items.concat()
+}
+
+/// The cells of [`COLUMNS`].
+fn row(parameter: &Parameter) -> String {
     let default = match parameter.default {
         "" => "empty".to_owned(),
         default => format!("`{default}`"),
@@ -254,24 +284,17 @@ fn row(out: &mut String, parameter: &Parameter) {
         Mutability::AtStart => "start",
         Mutability::Never(_) => "fixed",
     };
-    // Writing to a string cannot fail.
-    let _ = writeln!(
-        out,
-        "| `{}` | {default} | {} | {scope} | {changes} | {} |",
-        parameter.name,
-        parameter.kind.describe(),
-        parameter.doc,
-    );
+    format!("| `{}` | {default} | {} | {scope} | {changes} |", parameter.name, parameter.kind.describe())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{PARAMETERS, SUBJECTS};
+    use super::{PARAMETERS, SUBJECTS, is_among, is_for_compatibility};
 
     #[test]
     fn every_parameter_has_exactly_one_subject() {
-        for parameter in PARAMETERS {
-            let count = SUBJECTS.iter().filter(|(_, members)| members.contains(parameter)).count();
+        for parameter in PARAMETERS.iter().filter(|parameter| !is_for_compatibility(parameter)) {
+            let count = SUBJECTS.iter().filter(|(_, names)| is_among(parameter, names)).count();
             assert_eq!(count, 1, "`{}` must match exactly one of SUBJECTS", parameter.name);
         }
     }

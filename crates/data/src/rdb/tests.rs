@@ -306,7 +306,10 @@ proptest! {
             prop_assert_eq!(contents(&again).2, contents(&value).2);
             if let Value::Stream(stream) = &value {
                 let entries = stream.entries(StreamId::MIN, StreamId::MAX);
-                prop_assert_eq!(entries.map(|entry| entry.pairs().count()).filter(|&pairs| pairs > 0).count(), stream.len());
+                prop_assert_eq!(
+                    entries.map(|entry| entry.pairs().count()).filter(|&pairs| pairs > 0).count(),
+                    stream.len()
+                );
                 prop_assert_eq!(stream.fields_from(0).count(), stream.field_count());
             }
         }

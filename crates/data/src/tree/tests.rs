@@ -127,7 +127,9 @@ proptest! {
     }
 
     #[test]
-    fn positions_are_those_of_a_sorted_sequence(mut numbers in prop::collection::vec(0_u32..5000, 0..4000), wanted: Vec<u16>) {
+    fn positions_are_those_of_a_sorted_sequence(
+        mut numbers in prop::collection::vec(0_u32..5000, 0..4000), wanted: Vec<u16>
+    ) {
         numbers.sort_unstable();
         let tree = Tree::from_ordered(numbers.iter().copied());
         for n in wanted.into_iter().map(u32::from) {

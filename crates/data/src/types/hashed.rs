@@ -266,7 +266,9 @@ mod tests {
             prop_assert_eq!(hashed.heap_bytes, heap_bytes);
             let again = Hashed::from_ordered(entries.clone()).unwrap();
             prop_assert_eq!(again.heap_bytes, heap_bytes);
-            prop_assert!(entries.len() < 2 || Hashed::from_ordered(entries.into_iter().rev().collect()).is_none());
+            prop_assert!(
+                entries.len() < 2 || Hashed::from_ordered(entries.into_iter().rev().collect()).is_none()
+            );
         }
     }
 

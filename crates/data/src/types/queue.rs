@@ -378,7 +378,9 @@ impl Queue {
 }
 
 footprint!(
-    Queue: jobs, names, waiting, groups, calls, claimed, tokens, by_deadline, compensating, dead_letters, finished_sagas, results,
-    dependents, readers, requests, owned, paused, reserved, lost; settings, last_number, ready_to, checked_until_ms, dependent_jobs, retained,
+    Queue: jobs, names, waiting, groups, calls, claimed, tokens, by_deadline, compensating, dead_letters,
+    finished_sagas, results,
+    dependents, readers, requests, owned, paused, reserved, lost; settings, last_number, ready_to,
+    checked_until_ms, dependent_jobs, retained,
     window, reserves_names, cancels_schedules, identifies_jobs, notes_lost_jobs
 );

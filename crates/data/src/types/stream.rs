@@ -412,7 +412,10 @@ fn radix_nodes(keys: &[[u8; 16]], depth: usize) -> usize {
 
 pub(crate) mod idempotency;
 pub(crate) mod snapshot;
-footprint!(Stream: sealed, tail, groups, extra; len, last_id, first_id, max_deleted_id, trimmed_id, entries_added, group_changes);
+footprint!(
+    Stream: sealed, tail, groups, extra; len, last_id, first_id, max_deleted_id, trimmed_id, entries_added,
+    group_changes
+);
 
 #[cfg(test)]
 mod tests;

@@ -648,11 +648,19 @@ impl Keyspace {
         host: &mut dyn Host,
     ) {
         let exec = command::lookup(b"exec").expect("EXEC is in the command table");
-        let lacks_memory = |step: &Step<'_>| matches!(step, Step::Command { args, .. } if self.lacks_memory_for(self.effective_line(args)).is_some());
+        let lacks_memory = |step: &Step<'_>| {
+            matches!(
+                step, Step::Command { args, .. } if self.lacks_memory_for(self.effective_line(args)).is_some()
+            )
+        };
         if steps.iter().any(lacks_memory) {
             return replies.write(host, |reply| reply.reject(Some(exec), CallContext::Client, &EXEC_OOM));
         }
-        let lacks_room = |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.is_write_behind_full(*db, self.effective_line(args)));
+        let lacks_room = |step: &Step<'_>| {
+            matches!(
+                step, Step::Command { db, args } if self.is_write_behind_full(*db, self.effective_line(args))
+            )
+        };
         if steps.iter().any(lacks_room) {
             return replies.write(host, |reply| {
                 reply.reject(Some(exec), CallContext::Client, &EXEC_ORIGIN_BACKLOG_FULL)

@@ -7,8 +7,8 @@
 //! header       format u8, semantics u16, time_ms u64, seed u64, term u64,
 //!              gateway_node u64, gateway_start u64, gateway_epoch u32, gateway_seq u64
 //! element      0 command | 1 transaction | 2 user, command | 3 user, transaction
-//!              + 4 if it follows the previous element: it comes from the same connection, and must not run if that one did not.
-//!              Only from cluster version 6 on
+//!              + 4 if it follows the previous element: it comes from the same connection, and must not run
+//!              if that one did not. Only from cluster version 6 on
 //! user         the number of the sender; the default user if absent
 //! command      db, args, (len, bytes) × args
 //! transaction  watches, (db, len, bytes, as_of_version, existed) × watches,
@@ -787,7 +787,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_bytes_are_an_error_at_worst(mut tail in proptest::collection::vec(any::<u8>(), 0..200), flip in any::<(usize, u8)>()) {
+        fn hostile_bytes_are_an_error_at_worst(
+            mut tail in proptest::collection::vec(any::<u8>(), 0..200), flip in any::<(usize, u8)>()
+        ) {
             let mut payload = BatchBuilder::new().finish(&HEADER);
             payload.append(&mut tail);
             let _ = read_all(&payload);

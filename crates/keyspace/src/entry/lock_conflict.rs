@@ -162,7 +162,11 @@ impl Host for Retractable<'_> {
 
 /// Whether this is an internal command that is exempt from lock conflicts.
 pub(super) fn is_internal(element: &Element<'_>) -> bool {
-    matches!(element, Element::Command { args, .. } if args[0].first() == Some(&0) && !changes_shared_state(args) && args[0] != b"\0extract")
+    matches!(
+        element,
+        Element::Command { args, .. }
+            if args[0].first() == Some(&0) && !changes_shared_state(args) && args[0] != b"\0extract"
+    )
 }
 
 /// The command lines of an element.
@@ -202,7 +206,11 @@ impl Element<'_> {
     /// Whether it is a command that can be prepared under a shared lock.
     #[must_use]
     pub fn may_share_locks(&self) -> bool {
-        matches!(self, Self::Command { args, .. } if resolve_any(args).is_some_and(|command| may_share_locks(command, args)))
+        matches!(
+            self,
+            Self::Command { args, .. }
+                if resolve_any(args).is_some_and(|command| may_share_locks(command, args))
+        )
     }
 
     /// The keys that it watches.

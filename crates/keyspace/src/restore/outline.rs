@@ -57,7 +57,12 @@ impl Keyspace {
     ) -> (Applied, Vec<u8>) {
         let mut reader = BatchReader::new(payload).ok().map(|(_, reader)| reader);
         let elements = Vec::from_iter(std::iter::from_fn(|| reader.as_mut()?.next_element().ok()?));
-        let is_request = |element: &Element<'_>| matches!(element, Element::Command { args, .. } if matches!(args[0], b"\0hold" | b"\0join" | b"\0share"));
+        let is_request = |element: &Element<'_>| {
+            matches!(
+                element,
+                Element::Command { args, .. } if matches!(args[0], b"\0hold" | b"\0join" | b"\0share")
+            )
+        };
         let mut grants = Grants { is_granted: elements.iter().map(is_request).collect() };
         let applied = self.apply(index, term, payload, &mut grants);
         let mut batch = BatchBuilder::new();

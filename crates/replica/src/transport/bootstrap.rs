@@ -3,8 +3,10 @@
 //! ```text
 //! caller                                                        peer
 //!   Hello with the flag ASKS_IF_EMPTY, the caller's tag   ──▶
-//!                                                         ◀──  without data: a refusal, EmptyNode, the peer's tag
-//!                                                         ◀──  a member, of any version: the start of an ordinary handshake
+//!                                                         ◀──  without data: a refusal, EmptyNode,
+//!                                                              the peer's tag
+//!                                                         ◀──  a member, of any version: the start
+//!                                                              of an ordinary handshake
 //! ```
 //!
 //! Tags are HMAC-SHA256 with the cluster secret as the key. The peer's tag covers the caller's nonce and the

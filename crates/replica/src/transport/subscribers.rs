@@ -170,7 +170,8 @@ impl ClusterSubscribers {
             tokio::select! {
                 biased;
                 // The peer sends nothing, so this only detects a closed connection.
-                end = reader.next() => return end.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()),
+                end =
+                    reader.next() => return end.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()),
                 () = self.changed_after(last_sent) => {}
             }
         }

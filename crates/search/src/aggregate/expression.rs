@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! expression = operand (operator operand)*
-//! operand    = ("!" | "-" | "+") operand | "(" expression ")" | "@" name | "$" name | string | number | "NULL"
-//!            | name "(" [expression ("," expression)*] ")"
+//! operand    = ("!" | "-" | "+") operand | "(" expression ")" | "@" name | "$" name
+//!            | string | number | "NULL" | name "(" [expression ("," expression)*] ")"
 //! ```
 
 use std::rc::Rc;

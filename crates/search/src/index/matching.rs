@@ -62,14 +62,22 @@ impl<'a> Evaluation<'a> {
                 }
             }
             Condition::Range(field, range) => {
-                let is_inside = |values: &Values<'_>| matches!(values, Values::Numbers(all) if all.iter().any(|n| range.contains(n)));
+                let is_inside = |values: &Values<'_>| {
+                    matches!(
+                        values, Values::Numbers(all) if all.iter().any(|n| range.contains(n))
+                    )
+                };
                 ids = match self.scan(*field, vec![number_codes(*range)], within).await {
                     Some(ids) => ids,
                     None => self.check(*field, &is_inside, within).await,
                 };
             }
             Condition::Geo(field, circle) => {
-                let is_inside = |values: &Values<'_>| matches!(values, Values::Points(all) if all.iter().any(|p| circle.contains(*p)));
+                let is_inside = |values: &Values<'_>| {
+                    matches!(
+                        values, Values::Points(all) if all.iter().any(|p| circle.contains(*p))
+                    )
+                };
                 let in_box = self.scan(*field, circle.codes(), within).await;
                 ids = self.check(*field, &is_inside, in_box.as_ref().unwrap_or(within)).await;
             }

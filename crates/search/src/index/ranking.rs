@@ -264,8 +264,9 @@ impl Evaluation<'_> {
             if matched.contains(id) {
                 // A document with several numbers is ordered by its first.
                 let value = &documents.record(id).value;
-                if matches!(schema.sort_key(field, value), Some(SortKey::Number(first)) if number_code(first) == code)
-                {
+                if matches!(
+                    schema.sort_key(field, value), Some(SortKey::Number(first)) if number_code(first) == code
+                ) {
                     ids.insert(id);
                     last_code = code;
                 }

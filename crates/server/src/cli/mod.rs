@@ -34,7 +34,12 @@ Any Redis client can connect to any node.";
 /// A Redis-compatible database, replicated with Raft, that is strongly consistent and never loses an
 /// acknowledged write.
 #[derive(Debug, Parser)]
-#[command(name = "quorate", version = env!("QUORATE_VERSION"), after_help = EXAMPLES, disable_help_subcommand = true)]
+#[command(
+    name = "quorate",
+    version = env!("QUORATE_VERSION"),
+    after_help = EXAMPLES,
+    disable_help_subcommand = true
+)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,

@@ -155,7 +155,8 @@ async fn serve_node(
     let (cluster, feed) = tokio::select! {
         biased;
         _ = signals.next() => return Ok(()),
-        result = quorate_cluster::start(env.clone(), start) => result.inspect_err(|error| args.lifecycle.record_exit(error))?,
+        result = quorate_cluster::start(env.clone(), start) =>
+            result.inspect_err(|error| args.lifecycle.record_exit(error))?,
     };
     let _first = cluster_cell.set(cluster.clone());
     let _first = dashboard.cluster.set(ClusterView::start(cluster.clone(), status, board.clone()));

@@ -100,11 +100,21 @@ pub(crate) struct Server {
     pub(crate) role: Option<Role>,
 
     /// Number of shards. Only used by the node that creates the cluster [default: 1]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=128), help_heading = "Cluster")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u16).range(1..=128),
+        help_heading = "Cluster"
+    )]
     pub(crate) shards: Option<u16>,
 
     /// ID of this node in the cluster [default: the next free ID]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=NODE_ID_MAX), help_heading = "Cluster")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u64).range(1..=NODE_ID_MAX),
+        help_heading = "Cluster"
+    )]
     pub(crate) node_id: Option<u64>,
 
     /// Region of this node. The region of the voters is the primary, and a second region is its standby
@@ -124,7 +134,12 @@ pub(crate) struct Server {
 
     /// Number of CPU cores for client connections and for applying heavy writes of different shards in
     /// parallel [default: all cores, at most 8]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64), help_heading = "Configuration")]
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u16).range(1..=64),
+        help_heading = "Configuration"
+    )]
     pub(crate) cores: Option<u16>,
 
     /// Cache an HTTP origin under a key prefix: read missing keys through from it, and forward writes to it;
@@ -142,7 +157,14 @@ pub(crate) struct Server {
 
     /// Keep the cluster's current value of these cluster-wide parameters (or of cluster-secret), and only
     /// warn if the configured value changes
-    #[arg(long, value_name = "NAME,...", env = "QUORATE_KEEP", value_delimiter = ',', value_parser = parse_kept, help_heading = "Configuration")]
+    #[arg(
+        long,
+        value_name = "NAME,...",
+        env = "QUORATE_KEEP",
+        value_delimiter = ',',
+        value_parser = parse_kept,
+        help_heading = "Configuration"
+    )]
     pub(crate) keep: Vec<&'static str>,
 }
 

@@ -227,7 +227,8 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "mem_clients_normal": usage.clients,
         "mem_cluster_links": queues.used_by(MemoryUse::Bus),
         "mem_aof_buffer": cx.node.replica.consensus().log().stats().bytes_pending,
-        "mem_bookkeeping": cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::bookkeeping_bytes) as u64),
+        "mem_bookkeeping":
+            cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::bookkeeping_bytes) as u64),
         "mem_speculation_peak": cx.node.speculation_peak_bytes(),
         "mem_allocator": cx.node.process.allocator,
         "active_defrag_running": cx.node.defrag.effort.get(),
@@ -299,7 +300,8 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
         "aof_last_bgrewrite_status": snapshot_status,
         "aof_rewrites": stats.snapshots,
         "aof_rewrites_consecutive_failures": 0,
-        "aof_last_write_status": if cx.node.replica.consensus().log().failed().is_some() { "err" } else { "ok" },
+        "aof_last_write_status":
+            if cx.node.replica.consensus().log().failed().is_some() { "err" } else { "ok" },
         "aof_last_cow_size": 0,
         "module_fork_in_progress": 0,
         "module_fork_last_cow_size": 0,
@@ -309,7 +311,8 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
         "aof_buffer_length": log.bytes_pending,
         "aof_pending_bio_fsync": 0,
         "aof_delayed_fsync": 0,
-        "quorate_disk_free": cx.node.cluster.consensus().disk_space().map_or(-1, |room| room.free.cast_signed()),
+        "quorate_disk_free":
+            cx.node.cluster.consensus().disk_space().map_or(-1, |room| room.free.cast_signed()),
         "quorate_writes_refused": u8::from(cx.node.cluster.is_out_of_space()),
         "quorate_log_fsyncs": log.fsyncs,
         "quorate_log_entries_appended": log.appends,
@@ -366,7 +369,8 @@ fn stats(cx: &Cx<'_>, out: &mut String) {
         "pubsub_patterns": cx.node.channels.len(SubscriptionKind::Pattern),
         "pubsubshard_channels": cx.node.channels.len(SubscriptionKind::Shard),
         "quorate_messages_dropped_to_nodes": cx.node.replica.publications_dropped(),
-        "quorate_messages_dropped_of_entries": cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::events_dropped)),
+        "quorate_messages_dropped_of_entries":
+            cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::events_dropped)),
         "latest_fork_usec": 0,
         "total_forks": 0,
         "migrate_cached_sockets": 0,

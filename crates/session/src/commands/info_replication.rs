@@ -67,7 +67,11 @@ fn master_offset(cx: &Cx<'_>, last_index: u64) -> u64 {
 
 fn master_fields(cx: &Cx<'_>, out: &mut String) {
     let replicas = replicas(cx);
-    lines!(out, "role": "master", "connected_slaves": replicas.iter().filter(|replica| replica.is_connected).count());
+    lines!(
+        out,
+        "role": "master",
+        "connected_slaves": replicas.iter().filter(|replica| replica.is_connected).count()
+    );
     for (n, ListedReplica { host, port, state, offset, lag, .. }) in replicas.iter().enumerate() {
         let lag = lag.map_or(-1, |lag| lag.as_secs().cast_signed());
         let _ = write!(out, "slave{n}:ip={host},port={port},state={state},offset={offset},lag={lag}\r\n");
@@ -117,7 +121,8 @@ pub(super) fn section(cx: &Cx<'_>, out: &mut String) {
         "quorate_leader": view.leader.map_or_else(|| "none".to_owned(), |l| l.to_string()),
         "quorate_voters": view.voters.len(),
         "quorate_ready": u8::from(cx.node.cluster.not_ready_for_clients().is_none()),
-        "quorate_failures_to_spare": cx.node.cluster.failures_to_spare(&liveness).map_or(-1, usize::cast_signed),
+        "quorate_failures_to_spare":
+            cx.node.cluster.failures_to_spare(&liveness).map_or(-1, usize::cast_signed),
         "quorate_committed": view.committed,
         "quorate_applied": cx.node.replica.with_keyspace(quorate_keyspace::Keyspace::index),
         "quorate_shards": cx.node.shards.visible_slot_map().count(),

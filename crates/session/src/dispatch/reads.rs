@@ -59,7 +59,10 @@ impl State {
         command.group == Group::Json
             && request <= INLINE_DOCUMENT_BYTES
             && !command.searches_document(args)
-            && matches!(command.key_positions(args).as_deref(), Ok(&[at]) if self.node.shards.opened()[shard].with_keyspace(|k| is_small(k, at)))
+            && matches!(
+                command.key_positions(args).as_deref(),
+                Ok(&[at]) if self.node.shards.opened()[shard].with_keyspace(|k| is_small(k, at))
+            )
     }
 
     /// Executes a read in this task if it is small and this node has a lease. Returns whether it has.

@@ -64,7 +64,10 @@ fn lose_east(r: &mut TwoRegions, megabytes: usize, before_return: impl FnOnce(&m
 }
 
 fn has_one_copy(r: &mut TwoRegions, n: usize, dir: &str) -> bool {
-    matches!(&names(r, n, "dropped-")[..], [copy] if find(&disk(r, n), &format!("data/{copy}/{dir}"), LOST).is_some())
+    matches!(
+        &names(r, n, "dropped-")[..],
+        [copy] if find(&disk(r, n), &format!("data/{copy}/{dir}"), LOST).is_some()
+    )
 }
 
 /// Log compaction has left a lost write only in the snapshots.

@@ -178,7 +178,9 @@ proptest! {
     /// Compares both encodings with a plain array.
     #[test]
     fn registers_keep_the_highest_value(
-        places in prop::collection::vec((prop_oneof![0_u16..200, 16_300_u16..16_384, 0_u16..16_384], 1_u8..=51), 0..400),
+        places in prop::collection::vec(
+            (prop_oneof![0_u16..200, 16_300_u16..16_384, 0_u16..16_384], 1_u8..=51), 0..400
+        ),
         sparse_len_max in prop_oneof![Just(0), Just(100), Just(SPARSE_LEN_MAX)],
     ) {
         let mut model = [0; REGISTERS];
@@ -208,7 +210,9 @@ proptest! {
     }
 
     #[test]
-    fn hostile_runs_never_panic(runs in prop::collection::vec(any::<u8>(), 0..60), index in 0_u16..16_384, value in 1_u8..=51) {
+    fn hostile_runs_never_panic(
+        runs in prop::collection::vec(any::<u8>(), 0..60), index in 0_u16..16_384, value in 1_u8..=51
+    ) {
         let mut bytes = sparse_of(&runs);
         let update = RegisterUpdate { index, value };
         prop_assert_eq!(count(&bytes).is_ok(), describe_runs(&bytes).is_ok());

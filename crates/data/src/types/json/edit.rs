@@ -1,4 +1,5 @@
-//! [`Editor`]: runs writes on a clone of a document. The caller discards it after an error, so a failed command changes nothing.
+//! [`Editor`]: runs writes on a clone of a document. The caller discards it after an error, so a failed
+//! command changes nothing.
 
 use std::ops::Range;
 

@@ -50,7 +50,9 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (end(), element(), 1usize..40).prop_map(|(end, element, times)| Step::Push(end, element, times)),
         3 => (end(), 1usize..60).prop_map(|(end, times)| Step::Remove(end, times)),
         2 => (0.0..1.0, element()).prop_map(|(at, element)| Step::Set(at, element)),
-        2 => (0.0..1.0, element(), 1usize..40).prop_map(|(at, element, times)| Step::Insert(at, element, times)),
+        2 => (0.0..1.0, element(), 1usize..40).prop_map(
+            |(at, element, times)| Step::Insert(at, element, times)
+        ),
         1 => (0.0..0.4, 0.6..1.0).prop_map(|(start, end)| Step::Keep(start, end)),
         1 => (0.0..1.0, 0usize..3).prop_map(|(at, skip)| Step::RemoveEqual(at, skip)),
         1 => Just(Step::Snapshot),

@@ -108,4 +108,7 @@ impl Details {
     }
 }
 
-footprint!(Details: task_name, trace, inputs; max_tries, backoff_ms, failed_run, is_retained, is_superseded, has_follow_up);
+footprint!(
+    Details: task_name, trace, inputs; max_tries, backoff_ms, failed_run, is_retained, is_superseded,
+    has_follow_up
+);

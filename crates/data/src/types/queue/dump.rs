@@ -1,9 +1,10 @@
 //! The cluster-independent form of a job queue: the body of a `DUMP` payload.
 //!
 //! ```text
-//! body         last job number, settings, owner count, owner × count, reservation count, reservation × count, job × any
-//! settings     seven numbers. The last one has flags: 1 if the queue is paused, 2 if RETAIN, RATE and GROUPRATE follow, and 4 if
-//!              the lost jobs follow them, as `LostJobs::put` writes them
+//! body         last job number, settings, owner count, owner × count, reservation count,
+//!              reservation × count, job × any
+//! settings     seven numbers. The last one has flags: 1 if the queue is paused, 2 if RETAIN, RATE and
+//!              GROUPRATE follow, and 4 if the lost jobs follow them, as `LostJobs::put` writes them
 //! owner        0 for a deleted user, or 1 and the name
 //! reservation  the reserved name, and the time at which it is free
 //! job          length, and the job as a snapshot encodes it

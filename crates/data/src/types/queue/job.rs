@@ -281,7 +281,8 @@ impl Job {
 
 footprint!(Task: text, group; caller);
 footprint!(
-    Job: name, task, schedule, reason, saga, after, result, progress, details; number, tries, head_start_ms, due_ms, within_ms,
+    Job: name, task, schedule, reason, saga, after, result, progress, details; number, tries, head_start_ms,
+    due_ms, within_ms,
     expires_at_ms, state, is_cancelled, request
 );
 footprint!(Saga: steps; at, is_compensating);

@@ -97,7 +97,9 @@ fn assert_is(set: &SortedSet, rules: &EncodingRules, model: &BTreeMap<Vec<u8>, f
 
 proptest! {
     #[test]
-    fn it_is_a_map_in_the_order_of_scores(steps in steps(), entries in prop_oneof![Just(0_usize), Just(5), Just(1000)]) {
+    fn it_is_a_map_in_the_order_of_scores(
+        steps in steps(), entries in prop_oneof![Just(0_usize), Just(5), Just(1000)]
+    ) {
         let rules = rules(entries);
         let (mut set, mut model) = (SortedSet::default(), BTreeMap::new());
         let mut kept = (set.clone(), model.clone());
@@ -116,7 +118,8 @@ proptest! {
                 Step::RemoveRange(first, count) => {
                     let first = first % (model.len() + 1);
                     let ranks = first..(first + count).min(model.len());
-                    let gone: Vec<Vec<u8>> = sorted(&model)[ranks.clone()].iter().map(|(m, _)| m.to_vec()).collect();
+                    let gone: Vec<Vec<u8>> =
+                        sorted(&model)[ranks.clone()].iter().map(|(m, _)| m.to_vec()).collect();
                     set.remove_range(&rules, ranks);
                     gone.iter().for_each(|member| { model.remove(member); });
                 }
@@ -142,7 +145,9 @@ proptest! {
             prop_assert_eq!(self::parts(&again), parts);
         }
 
-        let scored = |(member, score): (&Vec<u8>, &f64)| ScoredMember { score: *score, member: SmallBytes::new(member) };
+        let scored = |(member, score): (&Vec<u8>, &f64)| ScoredMember {
+            score: *score, member: SmallBytes::new(member)
+        };
         let collected = SortedSet::of(&rules, model.iter().map(scored).collect());
         assert_is(&collected, &rules, &model);
         prop_assert_eq!(collected.is_packed(), model.len() <= entries && model.keys().all(|m| m.len() <= 30));

@@ -236,7 +236,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 proptest! {
     #[test]
-    fn it_is_a_map_of_entries(steps in steps(), entries_max in 0_usize..8, bounds in (0_u64..200, 0_u64..200)) {
+    fn it_is_a_map_of_entries(
+        steps in steps(), entries_max in 0_usize..8, bounds in (0_u64..200, 0_u64..200)
+    ) {
         let rules = rules(entries_max, 0);
         let mut model: BTreeMap<StreamId, Pairs> = BTreeMap::new();
         let mut stream = Stream::new();
@@ -300,7 +302,8 @@ proptest! {
         }
         if let Some(node) = Node::from_listpack(StreamId::new(1, 0), bytes) {
             let last = node.last();
-            let mut damaged = Stream { last_id: last, ..Stream::default() }.with_parts(vec![node], vec![]).unwrap();
+            let mut damaged =
+                Stream { last_id: last, ..Stream::default() }.with_parts(vec![node], vec![]).unwrap();
             let forwards = all(&damaged);
             let backwards = damaged.entries(StreamId::MIN, StreamId::MAX).rev().count();
             prop_assert_eq!(forwards.len(), damaged.len());

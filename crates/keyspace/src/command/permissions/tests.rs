@@ -392,7 +392,8 @@ proptest! {
         for command in table::all().flat_map(|command| std::iter::once(command).chain(command.subcommands)) {
             for args in [&[&b"x"[..], b"0"][..], &[b"x", b"object"], &[b"x"]] {
                 for (one, other) in a.selectors.iter().zip(&b.selectors) {
-                    let (one, other) = (one.commands.allow(command, args), other.commands.allow(command, args));
+                    let (one, other) =
+                        (one.commands.allow(command, args), other.commands.allow(command, args));
                     prop_assert_eq!(one, other, "{}", command.name);
                 }
             }
@@ -400,7 +401,10 @@ proptest! {
     }
 
     #[test]
-    fn hostile_rules_are_an_error_at_worst(rules in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..12), 0..6), name in prop::collection::vec(any::<u8>(), 0..6)) {
+    fn hostile_rules_are_an_error_at_worst(
+        rules in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..12), 0..6),
+        name in prop::collection::vec(any::<u8>(), 0..6)
+    ) {
         let mut acl = Acl::default();
         let rules: Vec<&[u8]> = rules.iter().map(Vec::as_slice).collect();
         let _ = acl.set(&name, &rules, true);
@@ -414,7 +418,9 @@ proptest! {
     }
 
     #[test]
-    fn hostile_pieces_are_an_error_at_worst(bytes in prop::collection::vec(any::<u8>(), 0..60), flip in any::<(usize, u8)>()) {
+    fn hostile_pieces_are_an_error_at_worst(
+        bytes in prop::collection::vec(any::<u8>(), 0..60), flip in any::<(usize, u8)>()
+    ) {
         let _ = take_users(&mut Acl::default(), &bytes);
         let mut piece = Vec::new();
         put_users(&acl("bob", &["on", "~a*", "+@read", "(+set ~b)"]), &mut |body| piece = body.clone());

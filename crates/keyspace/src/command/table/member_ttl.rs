@@ -70,14 +70,37 @@ macro_rules! ttl_commands {
     ($letter:literal, $type:ident, $list:ident, $what:literal) => {
         ttl_commands!($letter, $type, $list, $what,
             ("expire" "SEXPIRE", "ttl" "STTL", SECONDS, "in seconds from now", &["nondeterministic_output"]),
-            ("pexpire" "SPEXPIRE", "pttl" "SPTTL", MILLISECONDS, "in milliseconds from now", &["nondeterministic_output"]),
+            (
+                "pexpire" "SPEXPIRE",
+                "pttl" "SPTTL",
+                MILLISECONDS,
+                "in milliseconds from now",
+                &["nondeterministic_output"]
+            ),
             ("expireat" "SEXPIREAT", "expiretime" "SEXPIRETIME", AT_SECONDS, "in seconds since 1970", &[]),
-            ("pexpireat" "SPEXPIREAT", "pexpiretime" "SPEXPIRETIME", AT_MILLISECONDS, "in milliseconds since 1970", &[]))
+            (
+                "pexpireat" "SPEXPIREAT",
+                "pexpiretime" "SPEXPIRETIME",
+                AT_MILLISECONDS,
+                "in milliseconds since 1970",
+                &[]
+            ))
     };
     ($letter:literal, $type:ident, $list:ident, $what:literal,
-        $(($set:literal $like_set:literal, $get:literal $like_get:literal, $time:ident, $how:literal, $tips:expr)),+) => {
+        $(
+            (
+                $set:literal $like_set:literal,
+                $get:literal $like_get:literal,
+                $time:ident,
+                $how:literal,
+                $tips:expr
+            )
+        ),
+        +) => {
         &[
-            $(ttl_command(write($type, concat!($letter, $set), -6, flags!(WRITE FAST), EXPIRE, Cost::ARGUMENTS,
+            $(ttl_command(write($type, concat!(
+                $letter, $set
+            ), -6, flags!(WRITE FAST), EXPIRE, Cost::ARGUMENTS,
                 |ctx, reply| member_ttl::expire(ctx, reply, &member_ttl::$type, member_ttl::$time)))
                 .summary(concat!("Sets when ", $what, " expire, ", $how, "."))
                 .arguments(&[key("key", 0), $time, CONDITION, $list])
@@ -88,7 +111,9 @@ macro_rules! ttl_commands {
                 .tips($tips)
                 .arguments(&[key("key", 0), $list])
                 .note(note!($type, $like_get)),)+
-            ttl_command(write($type, concat!($letter, "persist"), -5, flags!(WRITE FAST), PERSIST, Cost::REMOVAL,
+            ttl_command(write($type, concat!(
+                $letter, "persist"
+            ), -5, flags!(WRITE FAST), PERSIST, Cost::REMOVAL,
                 |ctx, reply| member_ttl::persist(ctx, reply, &member_ttl::$type)))
                 .summary(concat!("Keeps ", $what, " from expiring."))
                 .arguments(&[key("key", 0), $list])

@@ -1,4 +1,5 @@
-//! [`Limits`]: the work and the memory that one request may use. They follow from the replicated settings and the header of the entry.
+//! [`Limits`]: the work and the memory that one request may use. They follow from the replicated settings and
+//! the header of the entry.
 
 use std::sync::atomic::Ordering::Relaxed;
 

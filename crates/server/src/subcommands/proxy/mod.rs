@@ -74,7 +74,12 @@ pub(crate) struct Command {
     zone: String,
 
     /// Send no reads to a node whose replication lag exceeds this many milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=600_000))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = 1000,
+        value_parser = clap::value_parser!(u64).range(1..=600_000)
+    )]
     max_lag: u64,
 
     /// Set a node parameter that also applies to the proxy: tls-*, tcp-*, loglevel, logfile, log-format,
@@ -246,7 +251,8 @@ impl Endpoints for Health {
             ("/status", not_ready) => {
                 let node = |node: &NodeHealth| {
                     json!({
-                        "id": node.id, "addr": node.addr, "zone": node.zone, "ready": node.is_ready, "lags": node.lags,
+                        "id": node.id, "addr": node.addr, "zone": node.zone, "ready": node.is_ready,
+                        "lags": node.lags,
                         "leads": node.leads, "clients": node.clients, "reads": node.reads,
                         "outstanding": node.outstanding, "round_trip_us": node.round_trip.as_micros() as u64,
                     })

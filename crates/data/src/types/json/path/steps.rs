@@ -1,4 +1,5 @@
-//! [`Steps`]: the work limit of one command. It counts contents, never time or layout, so all replicas stop at the same point.
+//! [`Steps`]: the work limit of one command. It counts contents, never time or layout, so all replicas stop
+//! at the same point.
 
 use super::super::{Node, Result};
 use crate::error::CommandError;

@@ -278,8 +278,11 @@ mod tests {
     proptest! {
         /// Compares with the definition, bit by bit.
         #[test]
-        fn fields_are_read_and_written(field in field(), number in any::<i64>(), bytes in prop::collection::vec(any::<u8>(), 0..24)) {
-            let bit = |bytes: &[u8], i: u64| bytes.get((i / 8) as usize).map_or(0, |byte| byte >> (7 - i % 8) & 1);
+        fn fields_are_read_and_written(
+            field in field(), number in any::<i64>(), bytes in prop::collection::vec(any::<u8>(), 0..24)
+        ) {
+            let bit =
+                |bytes: &[u8], i: u64| bytes.get((i / 8) as usize).map_or(0, |byte| byte >> (7 - i % 8) & 1);
             let range = field.offset..field.offset + u64::from(field.bits);
             let bits = range.clone().fold(0_u64, |bits, i| bits << 1 | u64::from(bit(&bytes, i)));
             prop_assert_eq!(field.read(&bytes), field.number(bits));

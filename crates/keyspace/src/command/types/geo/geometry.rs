@@ -207,7 +207,9 @@ mod tests {
             let radius = 10_f64.powi(exponent);
             let (center, degrees) = (point(longitude, latitude), radius / 111_000.0);
             let place = point(longitude + east * degrees, latitude + north * degrees);
-            for shape in [Shape::Circle { radius }, Shape::Rectangle { width: radius, height: radius / 3.0 }] {
+            for shape in [
+                Shape::Circle { radius }, Shape::Rectangle { width: radius, height: radius / 3.0 }
+            ] {
                 let score = place.score() as f64;
                 if shape.distance_within(center, Point::of_score(score)).is_some() {
                     let cells = shape.cells(center);

@@ -122,8 +122,10 @@ mod tests {
             exponent in -2_i32..4,
         ) {
             let [west, east, south, north] = margins.map(|margin| margin * 10_f64.powi(exponent));
-            let (west, east) = ((longitude - west).max(-LONGITUDE_MAX), (longitude + east).min(LONGITUDE_MAX));
-            let (south, north) = ((latitude - south).max(-LATITUDE_MAX), (latitude + north).min(LATITUDE_MAX));
+            let (west, east) =
+                ((longitude - west).max(-LONGITUDE_MAX), (longitude + east).min(LONGITUDE_MAX));
+            let (south, north) =
+                ((latitude - south).max(-LATITUDE_MAX), (latitude + north).min(LATITUDE_MAX));
             let area = polygon(&[(west, south), (east, south), (east, north), (west, north)]);
             let score = Point { longitude, latitude }.score() as f64;
             prop_assert!(area.contains(Point::of_score(score)));
