@@ -45,7 +45,8 @@ pub(crate) use write::Writer;
 pub(crate) const MAGIC: &[u8; 8] = b"QUORSNP\x01";
 /// The length and the checksum that precede a chunk.
 const CHUNK_HEADER_BYTES: usize = 8;
-/// The maximum chunk size. A larger length indicates corruption.
+/// The largest chunk that is written. Releases up to a73f3298 read no larger one, but wrote one for a key or
+/// a member of that size.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 /// How many bytes of a file are read at once.
 pub(crate) const READ_BYTES: usize = 1 << 20;

@@ -125,7 +125,7 @@ async fn write_snapshot(
         writer.wait_for_capacity().await?;
         // An empty chunk is the end mark of the file.
         if !chunk.is_empty() {
-            writer.write_chunk(&chunk);
+            writer.write_state(&chunk);
         }
     }
 

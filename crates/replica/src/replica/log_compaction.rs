@@ -122,7 +122,7 @@ impl Replica {
         let bytes = grown.clamp(SNAPSHOT_SLICE_BYTES as u64, SNAPSHOT_SLICE_BYTES_MAX as u64) as usize;
         let done = inner.keyspace.exclusive().snapshot_slice(&mut building.chunk, bytes);
         if building.chunk.len() >= SNAPSHOT_PIECE_BYTES || (done && !building.chunk.is_empty()) {
-            building.writer.write_chunk(&building.chunk);
+            building.writer.write_state(&building.chunk);
             building.chunk.clear();
         }
 
@@ -273,11 +273,20 @@ impl Replica {
             return;
         }
 
+        // A witness purges only what the data voters have confirmed, because it may have to pass the rest on
+        // (R50).
+        let is_witness = inner.is_witness;
+        let purge = |upto| {
+            if !is_witness {
+                self.shared.consensus.purge(upto);
+            }
+        };
+
         let covered = inner.growth.covered;
         // Another snapshot would free nothing yet.
         if floor < covered {
             drop(inner);
-            return self.shared.consensus.purge(floor);
+            return purge(floor);
         }
 
         let needs_snapshot = covered < inner.keyspace.index();
@@ -289,12 +298,8 @@ impl Replica {
         }
 
         let upto = inner.growth.limit_for_archiver(covered);
-        let is_witness = inner.is_witness;
         drop(inner);
-        // A witness first asks the data voters what they have.
-        if !is_witness {
-            self.shared.consensus.purge(upto);
-        }
+        purge(upto);
     }
 
     /// Limits the log that is kept for a slow follower.

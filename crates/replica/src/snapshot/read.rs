@@ -39,11 +39,42 @@ impl ChunkHeader {
     }
 }
 
+/// The checksum of a chunk whose data arrives in parts.
+struct PartialChunk {
+    header: ChunkHeader,
+    received: usize,
+    crc: u32,
+}
+
+impl PartialChunk {
+    fn new(header: ChunkHeader) -> Self {
+        Self { header, received: 0, crc: 0 }
+    }
+
+    /// Takes as much of `data` as belongs to the chunk, and returns that length.
+    fn push(&mut self, data: &[u8]) -> usize {
+        let len = data.len().min(self.header.len - self.received);
+        self.crc = crc32c::crc32c_append(self.crc, &data[..len]);
+        self.received += len;
+        len
+    }
+
+    fn is_complete(&self) -> bool {
+        self.received == self.header.len
+    }
+
+    fn is_intact(&self) -> bool {
+        self.is_complete() && self.crc == self.header.crc
+    }
+}
+
 /// Verifies a snapshot file while it is streamed.
 #[derive(Default)]
 pub(crate) struct Verifier {
-    /// The bytes that do not form a whole chunk yet.
+    /// The bytes that do not form the magic or a whole header yet.
     buf: BytesMut,
+    /// The chunk whose data is arriving. Its data is not kept, because a damaged length could be huge.
+    chunk: Option<PartialChunk>,
     /// Whether the magic has been verified.
     begun: bool,
     /// Whether the end mark has been verified. Nothing may follow it.
@@ -64,20 +95,26 @@ impl Verifier {
             self.begun = true;
         }
 
-        while self.begun && self.buf.len() >= CHUNK_HEADER_BYTES {
-            let ChunkHeader { len, crc } = ChunkHeader::parse(&self.buf);
-            if self.ended || len > CHUNK_BYTES_MAX {
-                return Err(damaged_in_transfer());
-            }
-            if self.buf.len() < CHUNK_HEADER_BYTES + len {
+        while self.begun {
+            let chunk = match &mut self.chunk {
+                Some(chunk) => chunk,
+                None if self.buf.len() < CHUNK_HEADER_BYTES => break,
+                None if self.ended => return Err(damaged_in_transfer()),
+                none => {
+                    none.insert(PartialChunk::new(ChunkHeader::parse(&self.buf.split_to(CHUNK_HEADER_BYTES))))
+                }
+            };
+            let taken = chunk.push(&self.buf);
+            self.buf.advance(taken);
+            if !chunk.is_complete() {
                 break;
             }
 
-            let chunk = self.buf.split_to(CHUNK_HEADER_BYTES + len);
-            if crc32c::crc32c(&chunk[CHUNK_HEADER_BYTES..]) != crc {
+            if !chunk.is_intact() {
                 return Err(damaged_in_transfer());
             }
-            self.ended = len == 0;
+            self.ended = chunk.header.len == 0;
+            self.chunk = None;
         }
         Ok(())
     }
@@ -149,7 +186,7 @@ impl Reader {
     pub(crate) fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         let header = self.take(CHUNK_HEADER_BYTES)?;
         let ChunkHeader { len, crc } = ChunkHeader::parse(&header);
-        if len > CHUNK_BYTES_MAX {
+        if len > CHUNK_BYTES_MAX && !self.is_intact_ahead(ChunkHeader { len, crc })? {
             return Err(self.damaged("a chunk has an invalid length"));
         }
 
@@ -158,6 +195,21 @@ impl Reader {
             return Err(self.damaged("a chunk has a wrong checksum"));
         }
         Ok((len > 0).then_some(data))
+    }
+
+    /// Whether the data of this chunk follows. Keeps none of it in memory, because a damaged length could be
+    /// huge.
+    fn is_intact_ahead(&self, header: ChunkHeader) -> io::Result<bool> {
+        let mut chunk = PartialChunk::new(header);
+        let mut offset = self.offset - self.buf.len() as u64;
+        while !chunk.is_complete() {
+            let data = self.env.disk.read(&self.file.path, offset, READ_BYTES)?;
+            if data.is_empty() {
+                break;
+            }
+            offset += chunk.push(&data) as u64;
+        }
+        Ok(chunk.is_intact())
     }
 
     fn take(&mut self, len: usize) -> io::Result<Bytes> {
@@ -179,5 +231,49 @@ impl Reader {
         let separator = if advice.is_empty() { "" } else { ". " };
         let text = format!("snapshot {path} is damaged near offset {at}: {why}{separator}{advice}");
         io::Error::new(io::ErrorKind::InvalidData, text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::put_chunk;
+    use super::*;
+
+    /// A file as the earlier releases wrote it for a huge key.
+    fn file_with_oversized_chunk() -> BytesMut {
+        let meta = SnapshotMeta { last_log_id: None, last_membership: Default::default() };
+        let mut file = BytesMut::from(&MAGIC[..]);
+        put_chunk(&mut file, &v5::encode(&meta));
+        put_chunk(&mut file, &vec![7; CHUNK_BYTES_MAX + 1]);
+        put_chunk(&mut file, &[]);
+        file
+    }
+
+    fn verify(file: &[u8]) -> io::Result<()> {
+        let mut verifier = Verifier::default();
+        let (head, rest) = file.split_at(100);
+        head.chunks(3).chain(rest.chunks(READ_BYTES)).try_for_each(|part| verifier.check(part))?;
+        verifier.finish()
+    }
+
+    fn first_chunk_len(file: &[u8]) -> io::Result<usize> {
+        let (env, dir) = (quorate_env::real::env()?, tempfile::tempdir()?);
+        let stored = SnapshotFile { path: dir.path().join("snapshot").into(), bytes: file.len() as u64 };
+        env.disk
+            .run(crate::durable::write_atomically(stored.path.to_path_buf(), Bytes::copy_from_slice(file)))?;
+        Ok(Reader::open(&env, &stored, "")?.next_chunk()?.map_or(0, |chunk| chunk.len()))
+    }
+
+    #[test]
+    fn an_oversized_chunk_is_read_if_its_checksum_is_valid() {
+        let mut file = file_with_oversized_chunk();
+        verify(&file).unwrap();
+        assert_eq!(first_chunk_len(&file).unwrap(), CHUNK_BYTES_MAX + 1);
+
+        let cut = &file[..CHUNK_BYTES_MAX];
+        assert!(verify(cut).is_err() && first_chunk_len(cut).is_err());
+
+        file[CHUNK_BYTES_MAX] ^= 1;
+        assert!(verify(&file).is_err() && first_chunk_len(&file).is_err());
     }
 }

@@ -11,7 +11,8 @@ use quorate_log::Log;
 use tokio::sync::Semaphore;
 
 use super::{
-    CHUNK_HEADER_BYTES, MAGIC, SnapshotFile, SnapshotStore, Verifier, put_chunk, run_in_order, sync_log,
+    CHUNK_BYTES_MAX, CHUNK_HEADER_BYTES, MAGIC, SnapshotFile, SnapshotStore, Verifier, put_chunk,
+    run_in_order, sync_log,
 };
 use crate::codec::v5;
 use crate::disk_space::SnapshotSpace;
@@ -125,8 +126,16 @@ impl Writer {
             && !self.pause.is_active(self.log.stats().groups)
     }
 
-    /// Appends a chunk of state, with its length and checksum.
-    pub(crate) fn write_chunk(&mut self, data: &[u8]) {
+    /// Appends a part of the state. A key or a member is never divided between parts, so a part can need
+    /// several chunks.
+    pub(crate) fn write_state(&mut self, data: &[u8]) {
+        for chunk in data.chunks(CHUNK_BYTES_MAX) {
+            self.write_chunk(chunk);
+        }
+    }
+
+    /// Appends a chunk, with its length and checksum.
+    fn write_chunk(&mut self, data: &[u8]) {
         let mut framed = BytesMut::with_capacity(data.len() + CHUNK_HEADER_BYTES);
         put_chunk(&mut framed, data);
         self.submit(framed.freeze());
