@@ -51,12 +51,15 @@ enum Pulled {
 
 impl Source {
     /// Asks nodes of the region `wanted` for the changesets of `region`.
+    ///
+    /// `from` gives the first number once the link is open. Connecting takes several round trips, in which
+    /// another source can deliver that changeset, and its region then drops it.
     async fn pull(
         &mut self,
         node: &Node,
         (addresses, wanted): (&[String], RegionId),
         region: RegionId,
-        from: u64,
+        from: impl FnOnce() -> u64,
     ) -> io::Result<Pulled> {
         let pulled = self.try_pull(node, (addresses, wanted), region, from).await;
         if !matches!(pulled, Ok(Pulled::Changesets(..))) {
@@ -71,7 +74,7 @@ impl Source {
         node: &Node,
         (addresses, wanted): (&[String], RegionId),
         region: RegionId,
-        from: u64,
+        from: impl FnOnce() -> u64,
     ) -> io::Result<Pulled> {
         self.link.take_if(|link| !link.is_usable(node));
         let link = match &mut self.link {
@@ -85,6 +88,7 @@ impl Source {
                 )
             }
         };
+        let from = from();
         let ((group, me), asked) = (node.with_regions(Regions::identity).unwrap_or_default(), Instant::now());
         let numbers = [group, me.into(), region.into(), from].map(|number| number.to_string());
         link.send_request(&[&["PULL".to_owned()], &numbers[..]].concat());
@@ -303,6 +307,7 @@ impl Feeds {
                 regions.retained().get(&region).is_some_and(|(_, last)| number <= *last)
             })
         };
+        let current = |earlier| self.next.borrow().get(&place).copied().unwrap_or(earlier);
         let direct = async {
             let mut source = Source::default();
             loop {
@@ -317,7 +322,7 @@ impl Feeds {
                     let _ = timeout(CHECK_INTERVAL, node.changesets.added()).await;
                 } else {
                     let addresses = node.addresses_of(|other| other == region);
-                    let pulled = source.pull(&node, (&addresses, region), region, next).await;
+                    let pulled = source.pull(&node, (&addresses, region), region, || current(next)).await;
                     match &pulled {
                         Ok(_) => node.regions.errors.borrow_mut().remove(&region),
                         Err(error) => node.regions.errors.borrow_mut().insert(region, error.to_string()),
@@ -339,7 +344,7 @@ impl Feeds {
                 {
                     Some(addresses) => self.take(
                         place,
-                        source.pull(&node, (&addresses, ANY_REGION), region, next).await,
+                        source.pull(&node, (&addresses, ANY_REGION), region, || current(next)).await,
                         false,
                     ),
                     None => {
@@ -371,8 +376,11 @@ pub(super) async fn fill_gaps(node: &Node) {
         }
         for (region, first, last) in missing {
             let addresses = [node.own_region_addresses(), node.addresses_of(|other| other != me)].concat();
-            if let Ok(Pulled::Changesets(mut changesets, _)) =
-                sources.entry(region).or_default().pull(node, (&addresses, ANY_REGION), region, first).await
+            if let Ok(Pulled::Changesets(mut changesets, _)) = sources
+                .entry(region)
+                .or_default()
+                .pull(node, (&addresses, ANY_REGION), region, || first)
+                .await
             {
                 changesets.retain(|changeset| changeset.number() <= last);
                 node.changesets.insert(changesets);

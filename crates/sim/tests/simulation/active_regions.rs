@@ -12,6 +12,8 @@ use super::{MS, SECOND};
 
 /// A client reconnects after waiting this long for a reply.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(12);
+/// A region that lags by 2 seconds is detached. The latency and the interval of exchanges add to the skew.
+const SKEW_MS_MAX: i64 = 1500;
 const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A connection, and the request that it waits for.
@@ -35,6 +37,8 @@ pub(crate) struct ActiveRegions {
     home: usize,
     /// The regions that have joined again during the run.
     rejoined: Vec<usize>,
+    /// How far the clocks of each region have been stepped.
+    skew_ms: Vec<i64>,
     one_way: Duration,
     rng: fastrand::Rng,
     violations: Vec<Violation>,
@@ -64,6 +68,7 @@ impl ActiveRegions {
             is_loaded: false,
             home: 0,
             rejoined,
+            skew_ms: vec![0; count],
             one_way,
             rng,
             violations,
@@ -113,6 +118,7 @@ impl ActiveRegions {
 
     /// Steps the clocks of all nodes of a region.
     pub(crate) fn skew(&mut self, r: usize, ms: i64) {
+        self.skew_ms[r] += ms;
         for n in self.nodes(r) {
             let machine = self.c.machine(n);
             self.c.world().step_wall(machine, ms);
@@ -226,9 +232,20 @@ impl ActiveRegions {
         self.repeat(r, line, Promise::Heals, |reply| reply.as_error().is_none())
     }
 
+    /// Advances the clocks that are further behind than the manual allows.
+    fn limit_skew(&mut self) {
+        let slowest_ms = self.skew_ms.iter().max().expect("there are regions") - SKEW_MS_MAX;
+        for r in 0..self.count {
+            if self.skew_ms[r] < slowest_ms {
+                self.skew(r, slowest_ms - self.skew_ms[r]);
+            }
+        }
+    }
+
     /// Ends all faults, and waits until every region gets the changesets of the others.
     pub(crate) fn heal(&mut self) {
         self.restore_links();
+        self.limit_skew();
         for n in self.c.numbers() {
             if !self.c.is_running(n) {
                 self.c.start(n);
@@ -360,6 +377,7 @@ impl ActiveRegions {
 /// A run with random faults. Panics on a violation, and returns the simulated time and the number of
 /// acknowledged writes.
 pub(crate) fn run(seed: u64) -> (Duration, usize) {
+    super::log_if_asked();
     let mut rng = fastrand::Rng::with_seed(seed);
     let (count, size) = [(3, 3), (5, 1), (4, 1), (3, 3), (3, 1), (4, 3)][seed as usize % 6];
     let settings = Settings::default()
@@ -383,4 +401,12 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
 fn active_active_regions_keep_their_promises() {
     // In the second one, a rebuild needs the last changesets of a removed region.
     [0, 196].into_iter().for_each(|seed| _ = run(seed));
+}
+
+/// In the first run, a rebuild ends only once the clocks differ by less than 2 seconds. In the second, a
+/// direct link returns while a third region relays its changesets.
+#[test]
+#[ignore = "extended"]
+fn regions_return_to_direct_exchanges() {
+    [12, 15].into_iter().for_each(|seed| _ = run(seed));
 }
