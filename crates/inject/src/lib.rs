@@ -777,6 +777,8 @@ ProxyRepeatsWrites,
     FormerVoterIsElected,
     /// A former voter with the longest log requests no vote from a node that knows of its demotion.
     FormerVoterSkipsInformedVoters,
+    /// A recovering former voter does not campaign, although only it has the entry of its demotion.
+    RecoveringFormerVoterWaits,
     /// A leader that is no longer a voter appends writes, although recovering voters do not poll it.
     FormerVoterProposes,
     /// Under `everysec`, a new leader commits the entries of earlier terms without an fsync.

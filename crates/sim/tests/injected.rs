@@ -247,7 +247,7 @@ subjects! {
         }
         // A leader would overwrite the committed entries of another.
         Bug::FencedRegionElects => Promise::OneWriter,
-        Bug::BacklogPurged => Promise::Heals,
+        Bug::BacklogPurged | Bug::RecoveringFormerVoterWaits => Promise::Heals,
         Bug::FormerVoterProposes => Promise::NoLostAck,
         _ => Promise::HonestRpo,
     };

@@ -240,8 +240,11 @@ async fn reconcile(
 ) -> Option<Result<(), String>> {
     // The shard accepts no writes until a leader without a vote has a successor. A step could delay that for
     // a long time.
-    if !shard.view().voters.contains(&cluster.node_id()) {
-        return None;
+    if shard.is_demoted() {
+        if !shard.view().joint {
+            return None;
+        }
+        return clock::timeout(CHANGE_TIMEOUT, shard.finish_change()).await.ok();
     }
 
     let copied = cluster.reconcile_replicas(shard, verified).await;

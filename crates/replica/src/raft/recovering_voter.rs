@@ -6,6 +6,9 @@
 //! until a leader has brought it up to date; then it is *trusted* again. If a majority is recovering, no
 //! leader can be elected that way, and the longest log among *all* voters must win.
 //!
+//! As in Raft, the *longest* log is the one whose last entry has the greatest term, and then index. A *run*
+//! of a node lasts from one start to its end. R6 and the like are the rules of `docs/internals/rules.md`.
+//!
 //! # The rule
 //!
 //! While there is no leader, a recovering voter polls every voter for its log status ([`LogStatus`]). It
@@ -199,12 +202,14 @@ pub(crate) fn floor(me: NodeId, first: &Round, second: &Round) -> Result<VoteFlo
     let (&holder, longest) = longest.ok_or(NoFloor::NoVoter)?;
     let last = longest.last.ok_or(NoFloor::NoVoter)?;
     let voter_sets = &longest.voters;
-    if !voter_sets.iter().any(|voters| voters.contains(&me)) {
+    let is_needed_former_voter = !lists_as_voter(longest, me) && must_pass_on_demotion(me, last, second);
+    if !lists_as_voter(longest, me) && !is_needed_former_voter {
         return Err(NoFloor::NoVoter);
     }
 
     // An election under a joint configuration needs a majority of each set.
-    if voter_sets.iter().all(|voters| has_majority(voters, second, |doubts| doubts.is_trusted())) {
+    let is_trusted_majority = |voters| has_majority(voters, second, |doubts| doubts.is_trusted());
+    if !is_needed_former_voter && voter_sets.iter().all(is_trusted_majority) {
         return Err(NoFloor::TrustedMajority);
     }
     // A committed entry may have been only on the voters whose logs were cut (R141).
@@ -217,6 +222,20 @@ pub(crate) fn floor(me: NodeId, first: &Round, second: &Round) -> Result<VoteFlo
 
     let may_have_lost_unsynced = second.values().any(|status| status.doubts.unsynced);
     Ok(VoteFloor { last, holder, may_have_lost_unsynced })
+}
+
+fn lists_as_voter(status: &LogStatus, id: NodeId) -> bool {
+    status.voters.iter().any(|voters| voters.contains(&id))
+}
+
+/// Whether the former voter `me` has the longest log, which ends at `last`, and another node lacks its
+/// demotion.
+///
+/// That node cannot be elected: it needs the vote of `me`, or has that log as its floor. So `me` must
+/// campaign.
+fn must_pass_on_demotion(me: NodeId, last: LogId, round: &Round) -> bool {
+    inject!(RecoveringFormerVoterWaits => return false);
+    round[&me].last == Some(last) && round.values().any(|status| lists_as_voter(status, me))
 }
 
 /// Whether more than half of `voters` have responded with doubts that satisfy `condition`.

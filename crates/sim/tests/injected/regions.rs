@@ -182,9 +182,11 @@ fn writes_during_a_switchover(seed: u64) -> Vec<Violation> {
 
 /// Only east has the entry that ends a switchover when all nodes restart. West needs its votes, and has the
 /// shorter logs.
-#[test]
-fn former_voters_complete_the_switchover_that_only_they_know() {
-    let mut regions = TwoRegions::new(0, false, 50 * MS, Settings::default());
+fn only_former_voters_know_of_the_switchover(
+    settings: Settings,
+    stop: impl Fn(&mut quorate_sim::SimCluster, usize),
+) -> Vec<Violation> {
+    let mut regions = TwoRegions::new(0, false, 50 * MS, settings);
     regions.run_for(2 * SECOND);
     let leader = regions.c.leader().expect("there is a leader");
     let mut client = regions.c.connect(leader);
@@ -194,13 +196,27 @@ fn former_voters_complete_the_switchover_that_only_they_know() {
     assert!(regions.c.run_until(|c| EAST.1.into_iter().all(|n| has_ended(c, n)), 10 * SECOND));
     assert!(WEST.1.into_iter().all(|n| regions.c.view(n).is_some_and(|view| view.joint)));
 
-    crash(&mut regions, &WEST.1);
+    WEST.1.into_iter().for_each(|n| stop(&mut regions.c, n));
     regions.run_for(10 * MS);
-    crash(&mut regions, &EAST.1);
+    EAST.1.into_iter().for_each(|n| stop(&mut regions.c, n));
     regions.run_for(SECOND);
     EAST.1.into_iter().chain(WEST.1).for_each(|n| regions.c.start(n));
+    if !regions.c.run_until(|c| c.leader().is_some(), 10 * SECOND) {
+        return vec![Violation { promise: Promise::Heals, what: "no node is elected".to_owned() }];
+    }
     regions.insist(4, &["SET", "k", "v"]);
-    assert_eq!(regions.finish(), []);
+    regions.finish()
+}
+
+#[test]
+fn former_voters_complete_the_switchover_that_only_they_know() {
+    assert_eq!(only_former_voters_know_of_the_switchover(Settings::default(), |c, n| c.crash(n)), []);
+}
+
+/// All nodes are recovering voters after the restart.
+fn power_loss_at_the_end_of_a_switchover(_seed: u64) -> Vec<Violation> {
+    let settings = Settings::default().with("appendfsync", "everysec");
+    only_former_voters_know_of_the_switchover(settings, |c, n| c.power_loss(n))
 }
 
 #[test]
@@ -230,6 +246,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::RegionLeaseIgnored, primary_is_isolated, 1),
     (Bug::TakeoverIgnoresLag, standby_is_stale, 1),
     (Bug::FormerVoterProposes, writes_during_a_switchover, 1),
+    (Bug::RecoveringFormerVoterWaits, power_loss_at_the_end_of_a_switchover, 1),
     (Bug::BacklogPurged, standby_is_away, 1),
 ];
 

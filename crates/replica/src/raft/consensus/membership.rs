@@ -80,7 +80,8 @@ impl Consensus {
     }
 
     /// Whether this node has no vote once the membership change in progress, if any, is complete.
-    pub(in crate::raft) fn is_demoted(&self) -> bool {
+    #[must_use]
+    pub fn is_demoted(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let voters = metrics.membership_config.membership().voter_sets().last();
