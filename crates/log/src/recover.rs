@@ -3,6 +3,10 @@
 //! Recovery finds the [chain of segments](crate::segment_chain), [scans it](crate::log_scan) up to the first
 //! record that fails verification, and compares the end with the control files. From how the last run has
 //! ended, it then concludes whether acknowledged entries or votes may be lost.
+//!
+//! The control files are `run`, which describes the last start and how it ended, `votes`, and
+//! [`watermark`](crate::watermark). The last one is a second record of how far the log reaches, and also has
+//! the [commit index](crate::commit_marks) of each shard.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -89,7 +93,8 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
         lacks_votes,
     };
 
-    // Neither number is used twice, or the records of a former segment could become valid again.
+    // The numbers of this run and of its first segment must be new, or the records of a former segment could
+    // become valid again.
     let past_runs = found.iter().filter_map(SegmentFile::run).chain(last_run.map(|run| run.number));
     let run_number = past_runs.fold(watermark.run, u64::max) + 1;
     let past_segments = found.iter().map(|file| file.number).chain([newest_segment]);

@@ -110,7 +110,9 @@ impl ShardLeader<'_> {
         let abandoned = stale.into_iter().filter(|(tid, _)| !has_live_gateway(node, *tid));
 
         for (tid, coordinator) in abandoned.chain(overdue) {
-            self.spawn_once(tid, resolve_lock(node.clone(), tid, coordinator as usize, self.shard));
+            // After a failure, the next check finds the lock again.
+            let resolve = resolve_lock(node.clone(), tid, coordinator as usize, self.shard);
+            self.spawn_once(tid, async { drop(resolve.await) });
         }
     }
 
@@ -184,27 +186,33 @@ fn is_alive(node: &Gateway, id: u64) -> bool {
 }
 
 /// Asks the coordinator shard for the outcome of a transaction, then commits or aborts it in `shard`.
-async fn resolve_lock(node: Rc<Gateway>, tid: TxnId, coordinator: usize, shard: usize) {
-    let Some(of_coordinator) = node.shards.opened().get(coordinator) else { return };
+async fn resolve_lock(
+    node: Rc<Gateway>,
+    tid: TxnId,
+    coordinator: usize,
+    shard: usize,
+) -> Result<(), CommandError> {
+    let Some(of_coordinator) = node.shards.opened().get(coordinator) else { return Ok(()) };
 
     let outcome = if abort_unless_committed(of_coordinator, tid).await {
         // No gateway node will retry, so the keys are not reserved.
         Some((FINAL_TIME_MS, Vec::new()))
     } else {
-        participant_writes(&node, tid, coordinator, shard).await
+        participant_writes(&node, tid, coordinator, shard).await?
     };
 
     // Without its writes, a committed transaction keeps its locks: a release would lose the writes.
     if let Some((time_ms, writes)) = outcome {
         finish_participant(&node.shards.opened()[shard], tid, time_ms, writes).await;
     }
+    Ok(())
 }
 
 /// Commits or aborts every transaction that has locks in a shard. After a log has lost entries, gateway nodes
 /// may have finished them.
 pub async fn resolve_all_locks(node: &Rc<Gateway>, shard: usize) -> Result<(), CommandError> {
     for (tid, coordinator) in node.shards.opened()[shard].locks().await? {
-        resolve_lock(node.clone(), tid, coordinator as usize, shard).await;
+        resolve_lock(node.clone(), tid, coordinator as usize, shard).await?;
     }
     Ok(())
 }
@@ -228,14 +236,14 @@ async fn run_job_commands(node: Rc<Gateway>, shard: usize) {
 }
 
 /// The commit time of a transaction and the writes of `shard`. `None` if that shard is known to have applied
-/// them, or if the commit record cannot be read.
+/// them.
 async fn participant_writes(
     node: &Gateway,
     tid: TxnId,
     coordinator: usize,
     shard: usize,
-) -> Option<(u64, Vec<u8>)> {
-    node.shards.opened()[coordinator].part_of(tid, shard as u64).await.ok()?
+) -> Result<Option<(u64, Vec<u8>)>, CommandError> {
+    node.shards.opened()[coordinator].part_of(tid, shard as u64).await
 }
 
 /// Commits a transaction at the participants that have not acknowledged it. If its gateway node has left the
@@ -251,7 +259,7 @@ async fn recover_commit(node: Rc<Gateway>, tid: TxnId, coordinator: usize, parti
         let replica = replicas.get(shard);
         let pending = participant_writes(&node, tid, coordinator, shard).await;
         if let Some(replica) = replica
-            && let Some((time_ms, writes)) = pending
+            && let Ok(Some((time_ms, writes))) = pending
         {
             // The acknowledgement drops the writes from the commit record, so it follows their commit.
             finish_participant(replica, tid, time_ms, writes).await;

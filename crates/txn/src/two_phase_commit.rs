@@ -163,6 +163,8 @@ impl Attempt {
 
     /// Writes the commit record. On success the commits at the other participants have been sent, ahead of
     /// anything that this node sends later. The returned task ends when they are applied.
+    ///
+    /// The shards must be locked. `time_ms` is the log time at which the transaction has executed.
     pub async fn commit(
         &mut self,
         time_ms: u64,
@@ -182,8 +184,8 @@ impl Attempt {
             write_commit_record(&node.shards.opened()[coordinator], tid, time_ms, &own_writes, &writes)
         };
 
-        // Wherever the commit record may exist, `shards` is cleared. Otherwise `release` would unlock the
-        // participants without their writes.
+        // `shards` is cleared whenever the commit record may have been written. Otherwise `release` would
+        // unlock the participants without their writes.
         match &answer.await[..] {
             b"+DONE\r\n" => {
                 self.shards.clear();
@@ -202,6 +204,7 @@ impl Attempt {
                 });
                 Err(TxnError::Failed(error_of(error)))
             }
+            // Any other error means that the record was not written, so `release` may abort.
             error => Err(TxnError::Failed(error_of(error))),
         }
     }

@@ -109,5 +109,8 @@ pub(super) fn write(
     let file = chunks.out.into_inner().map_err(io::IntoInnerError::into_error)?;
     file.as_file().sync_all()?;
     file.persist_noclobber(path).with_context(|| path.display().to_string())?;
+    // The restored cluster waits for this file, so its name must be durable first.
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?;
     Ok((state, key_count))
 }

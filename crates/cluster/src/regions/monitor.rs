@@ -176,8 +176,8 @@ impl Monitor {
     /// On the leader: how far the standby `region` has got.
     fn report(&self, view: &RaftView, region: &str) -> StandbyReport {
         let consensus = self.cluster.consensus();
-        // A new leader knows nothing of a node that has not answered it yet, so no value falls below that of
-        // the last report.
+        // A new leader knows nothing of a node that has not answered it yet, so no position falls below that
+        // of the last report.
         let last = self.cluster.inner.regions.report_on(region).unwrap_or_default();
         let nodes = data_nodes(view, region);
         let time_ms = consensus.clock().now_ms();

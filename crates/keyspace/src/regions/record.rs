@@ -223,7 +223,7 @@ impl Keyspace {
     #[inline]
     pub(crate) fn finish_element_in_region(&mut self) {
         let Some(regions) = self.regions() else { return };
-        // Cluster version 7 has no notes, and closes no changeset within an entry.
+        // Cluster version 7 has no notes, and does not close a full changeset within an entry.
         if !regions.follows_merge_rules {
             return;
         }

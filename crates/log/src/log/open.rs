@@ -73,12 +73,14 @@ impl Log {
         // segment uses it.
         disk.run(recovered.run.replace_ops(dir)).map_err(at)?;
         prepare_votes(&*disk, dir, &mut recovered).map_err(at)?;
+
+        // The start record of the next segment claims that everything before it is durable, also after a
+        // discard.
+        recovered.rewrite_unsynced(&*disk).map_err(at)?;
         if report.corruption().is_some() {
             return Ok((Log::read_only(disk, dir, options, recovered), report));
         }
 
-        // The start record of the new segment claims that everything before it is durable.
-        recovered.rewrite_unsynced(&*disk).map_err(at)?;
         let log = Log::start_writing(disk, dir, options, recovered).map_err(at)?;
         Ok((log, report))
     }
@@ -213,7 +215,7 @@ fn state_from_recovery(dir: &Path, options: Options, recovered: Recovered) -> Lo
     state.spares = recovered.spares;
     state.next_number = recovered.next_number;
 
-    // The tail is rewritten and fsynced before an intact log accepts a request.
+    // The tail is rewritten and fsynced before the log accepts a request.
     state.end = recovered.end;
     state.written = recovered.end;
     state.durable = recovered.end;

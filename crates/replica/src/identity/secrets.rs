@@ -22,23 +22,20 @@ impl Identity {
         [stored.previous_secret, stored.secret, stored.next_secret].contains(&Some(secret.checksum()))
     }
 
-    /// Durably records the secrets of a running node. Blocks, but without holding the lock that the Raft side
-    /// takes.
+    /// Durably records the secrets of a running node. Blocks.
     pub(crate) fn record_secrets(&self, current: &Secret, next: Option<&Secret>) -> io::Result<()> {
-        let old = self.stored().clone();
+        // Without the lock, the write of the file could undo a concurrent change of another field.
+        let mut old = self.stored();
         let secret = Some(current.checksum());
         let next_secret = next.map(Secret::checksum);
         let previous_secret = if secret == old.secret { old.previous_secret } else { old.secret };
         let new = IdentityFile { secret, next_secret, previous_secret, ..old.clone() };
-        if new == old {
+        if new == *old {
             return Ok(());
         }
 
         new.save(&self.env, &self.path)?;
-        let stored = &mut *self.stored();
-        stored.secret = secret;
-        stored.next_secret = next_secret;
-        stored.previous_secret = previous_secret;
+        *old = new;
         Ok(())
     }
 

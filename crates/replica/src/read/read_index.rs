@@ -253,7 +253,9 @@ impl ReadQueue {
 
     /// The batch that a new read joins.
     fn open_batch(&mut self) -> &mut ReadBatch {
-        if self.batches.back().is_none_or(|batch| batch.state != State::Open) {
+        // The time cap of a retried batch is from before this read, so the read could see an expired key.
+        let takes_reads = |batch: &ReadBatch| batch.state == State::Open && batch.latest_ms == u64::MAX;
+        if !self.batches.back().is_some_and(takes_reads) {
             self.batches.push_back(ReadBatch::new());
         }
         let batch = self.batches.back_mut().expect("just made");

@@ -15,6 +15,10 @@
 //! votes for itself in that term. When the node starts, it is the only voter, becomes leader and commits its
 //! whole log. That includes entries that the old cluster never acknowledged.
 //!
+//! That term starts a new *timeline*: a branch of the log's history. The term encodes the wall clock, so that
+//! the later of two recoveries wins. The timeline's *ancestry* lists the part of the old log that it keeps.
+//! Its [`Predecessor`] is the old cluster, whose nodes stop when they learn of the new one.
+//!
 //! # Several shards
 //!
 //! The shards' logs end at different times. Each is truncated before its first entry that depends on an entry
@@ -58,7 +62,8 @@ const READ_BYTES: usize = 1 << 20;
 const NO_DATA: &str = "it holds no data: neither log entries nor a snapshot";
 /// The maximum number of keys reported per transaction.
 const KEYS_NAMED_MAX: usize = 16;
-/// The size of the new log segment. It gets one entry, and the next start opens another segment.
+/// The size of the new log segment. It gets only the forced memberships, and the next start opens another
+/// segment.
 pub(crate) const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Corruption in a part of the log that was known to be durable (R6).
@@ -299,7 +304,7 @@ pub async fn accept_loss_replacing(
     point: Option<RecoveryPoint>,
     predecessor: Option<Predecessor>,
 ) -> io::Result<NewCluster> {
-    // Run all checks before changing anything.
+    // Run all checks, and copy what will be dropped, before the identity or the log changes.
     let before = inspect(env, dir)?;
     let ends = consistent_cut(env, dir, point)?;
     keep_dropped(env, dir, &before, &ends, point).await?;
@@ -310,13 +315,13 @@ pub async fn accept_loss_replacing(
     let cluster = new_cluster_id(env, before.cluster);
     let predecessor = predecessor.unwrap_or_default();
     let term = next_fork_term(env, dir, old.rank().max(old.promised), before.node_id)?;
-    // The new timeline has no peers, so a recovered cluster has no standby region (R154).
+    // The successor's timeline has no peers, so a recovered cluster has no standby region (R154).
     identity.move_to_cluster(cluster, predecessor.successor(term), predecessor.keeps_running)?;
 
     let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };
     let (log, recovery) = Log::open(env.disk.clone(), &dir.join("log"), options).map_err(io::Error::other)?;
-    let cut = damage_of(&recovery);
-    if cut.is_some() {
+    let damage = damage_of(&recovery);
+    if damage.is_some() {
         durable(|done| log.discard_damaged(done)).await?;
     }
     truncate_to_cut(env, dir, &log, &ends, point).await?;
@@ -326,10 +331,11 @@ pub async fn accept_loss_replacing(
     let me = (node_id, identity.incarnation());
     let last = force_all_shards(env, dir, &log, ends.named, me, term).await?;
 
-    // If the snapshot is unreadable, the next start reports that.
+    // The log may record a later start of this node than its identity file. If the snapshot is unreadable,
+    // the next start reports that.
     identity.continue_after_start(recorded_start(env, dir, &log, node_id).unwrap_or(0))?;
     close_trusted(&log).await?;
-    Ok(NewCluster { cluster, node_id, last, cut })
+    Ok(NewCluster { cluster, node_id, last, cut: damage })
 }
 
 /// A random cluster ID that is neither 0 nor `old`.

@@ -2,6 +2,7 @@
 //!
 //! Its first line is a log index, and each further line is a bus address.
 
+use std::io;
 use std::path::Path;
 
 use quorate_env::Disk;
@@ -19,9 +20,17 @@ pub(crate) struct DivergenceMark {
 }
 
 impl DivergenceMark {
+    /// `None` if there is no such file. A damaged one still shows that the snapshots are wrong.
     pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Option<Self> {
-        let bytes = disk.read(path, 0, FILE_BYTES_MAX).ok()?;
-        let mut lines = str::from_utf8(&bytes).ok()?.lines();
+        let parsed = match disk.read(path, 0, FILE_BYTES_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            read => read.ok().and_then(|bytes| Self::parse(&bytes)),
+        };
+        Some(parsed.unwrap_or(Self { index: 0, excluded: Vec::new() }))
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let mut lines = str::from_utf8(bytes).ok()?.lines();
         Some(Self { index: lines.next()?.parse().ok()?, excluded: lines.map(str::to_owned).collect() })
     }
 

@@ -48,6 +48,7 @@ impl Cluster {
 
         let inner = &self.inner;
         let timeline_before = self.consensus().identity().timeline().term;
+        let mut has_waited = false;
         loop {
             if is_injected(Bug::TakeoverTrustsLocalRole) && !inner.may_take_over(&view) {
                 break;
@@ -61,6 +62,16 @@ impl Cluster {
             let has_voters = self.has_voters();
             let serves = has_voters && self.consensus().is_current().await && self.has_voters();
             if serves {
+                // A node that is loading knows neither the cluster version nor all former members. The survey
+                // is out of date after the wait. One wait is enough, because apply always lags a little under
+                // load.
+                let committed = self.consensus().view().committed;
+                if !has_waited && self.consensus().own_probe().applied < committed {
+                    self.until_applied(committed).await?;
+                    has_waited = true;
+                    continue;
+                }
+
                 // A timeline that has started during this command needs no further one.
                 if self.consensus().identity().timeline().term == timeline_before {
                     self.confirm_primary(&survey, region).await?;
@@ -90,7 +101,6 @@ impl Cluster {
     /// knowledge (R197).
     async fn confirm_primary(&self, survey: &Survey, other: &str) -> Result<(), String> {
         survey.check_member()?;
-        self.until_applied().await?;
 
         // This node may have learned just now that the other region was removed.
         let view = self.consensus().view();
@@ -106,12 +116,8 @@ impl Cluster {
         self.until_fork_completes().await
     }
 
-    /// Waits until this node has applied the committed entries. A node that is loading knows neither the
-    /// cluster version nor all former members.
-    ///
-    /// The caller has just completed a read, so the local commit index is that of the cluster.
-    async fn until_applied(&self) -> Result<(), String> {
-        let committed = self.consensus().view().committed;
+    /// Waits until this node has applied the entry at `committed`.
+    async fn until_applied(&self, committed: u64) -> Result<(), String> {
         let began = Instant::now();
         while self.consensus().own_probe().applied < committed {
             if began.elapsed() > APPLY_TIMEOUT {

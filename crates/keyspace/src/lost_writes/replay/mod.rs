@@ -62,7 +62,8 @@ pub struct Options {
     pub skip: BTreeSet<u64>,
     /// The writes to apply although they would be withheld.
     pub overwrite: BTreeSet<u64>,
-    /// Applies all writes that would be withheld, except changes of users and settings.
+    /// Applies all writes that would be withheld, except over a user or a setting that the cluster may have
+    /// changed.
     pub overwrites_all: bool,
     /// A missing key counts as unchanged unless the node has a record of its deletion.
     pub creates_missing: bool,

@@ -136,7 +136,7 @@ fn is_at_end(list: &List, end: End, element: &[u8]) -> bool {
 /// Removes for each element the equal one that is nearest to an end, within `depth`. Returns whether all were
 /// found.
 fn remove_elements(list: &mut List, end: End, mut elements: &[&[u8]], depth: usize) -> bool {
-    // Without a concurrent write, all of them are at the end.
+    // Those of a pop are all at the end, unless there was a concurrent write.
     while let Some((first, rest)) = elements.split_first()
         && is_at_end(list, end, first)
     {

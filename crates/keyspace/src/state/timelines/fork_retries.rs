@@ -82,9 +82,15 @@ impl ForkRetries {
         }
         match self.records.get(&(session, self.fork)) {
             // The session has executed nothing since the fork, unless `RECORDS_MAX` has dropped its record.
-            None => true,
+            None => !self.may_have_dropped((session, self.fork)),
             Some(record) => n < record.first || record.position(n).is_some(),
         }
+    }
+
+    /// Whether this record may have existed. A full map drops its first record, and never shrinks.
+    fn may_have_dropped(&self, id: RecordId) -> bool {
+        self.records.len() >= RECORDS_MAX
+            && self.records.first_key_value().is_some_and(|(first, _)| id < *first)
     }
 
     /// Adds a number to a record. The first number places the record, which ignores those beyond its range.
@@ -149,6 +155,9 @@ mod tests {
         let mut retries = ForkRetries { fork: u64::MAX, ..ForkRetries::default() };
         (0..70_000).for_each(|session| retries.note(session, 1));
         assert_eq!(retries.records.len(), RECORDS_MAX);
+        assert!(!retries.covers(0, 1), "its retry is forgotten");
+        assert!(retries.covers(69_000, 2) && retries.covers(75_000, 1));
+
         let before = retries.clone();
         retries.begin_undo();
         [0, 69_000, 80_000].into_iter().for_each(|session| retries.note(session, 2));

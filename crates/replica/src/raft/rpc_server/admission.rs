@@ -125,6 +125,7 @@ impl RpcServer {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id).cloned().flatten());
-        last.is_some_and(|last| last.0 > since)
+        // The clock of openraft falls behind real time whenever the timeouts are stretched.
+        last.is_some_and(|last| self.leadership.raft_clock.real(last.0) > since)
     }
 }

@@ -432,14 +432,14 @@ fn command_offset(payload: &[u8], command: usize) -> Option<usize> {
 /// Truncates the log before `point`, which must have been checked, and removes the snapshots that cover it.
 pub(crate) async fn roll_back(env: &Env, dir: &Path, log: &Log, point: RecoveryPoint) -> io::Result<()> {
     let shard = log.shard_id(point.shard as u32);
-    let snapshots = snapshots_of(env, dir, log, shard)?;
-    let Some(entry) = log.read(shard, point.entry..point.entry + 1, READ_BYTES)?.pop() else {
-        return Ok(());
-    };
-    let end = if point.command > 1 { command_offset(&entry.payload, point.command) } else { None };
+    let entry = log.read(shard, point.entry..point.entry + 1, READ_BYTES)?.pop();
 
-    // The snapshots go first, because one beyond the end of the log would bring the dropped entries back.
-    snapshots.remove_from(point.entry)?;
+    // The snapshots go first, because one beyond the end of the log would bring the dropped entries back. A
+    // snapshot from the leader may lie there even if the log has nothing to drop.
+    snapshots_of(env, dir, log, shard)?.remove_from(point.entry)?;
+    let Some(entry) = entry else { return Ok(()) };
+
+    let end = if point.command > 1 { command_offset(&entry.payload, point.command) } else { None };
     durable(|done: Completion| log.truncate(shard, point.entry, done)).await?;
 
     if let Some(end) = end {

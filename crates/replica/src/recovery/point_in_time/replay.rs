@@ -186,7 +186,10 @@ impl Replay {
         if let Some(entry) = entry
             && let Some(end) = command_offset(&entry.payload, point.command)
         {
-            self.keyspace.apply(entry.index, entry.term, &entry.payload[..end], &mut NoHost);
+            let applied = self.keyspace.apply(entry.index, entry.term, &entry.payload[..end], &mut NoHost);
+            if applied.outcome == Outcome::Unsupported {
+                return Err(too_new(&entry));
+            }
         }
         Ok(())
     }

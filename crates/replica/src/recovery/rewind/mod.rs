@@ -19,9 +19,9 @@ use quorate_bus::secret::Secret;
 use quorate_env::Env;
 use quorate_log::{Damage, Log, Options, Patch, Recovery};
 
-use super::data_directory::{shard_count, snapshots_of};
+use super::data_directory::shard_count;
 use super::point_in_time::{RecoveryPoint, check_start_after_rollback, roll_back};
-use super::unsafe_recovery::{SEGMENT_BYTES, SHARD, close_trusted};
+use super::unsafe_recovery::{SEGMENT_BYTES, close_trusted};
 use crate::dropped::DroppedData;
 use crate::durable::durable;
 use crate::identity::Identity;
@@ -122,7 +122,8 @@ async fn drop_lost_entries(env: &Env, identity: &Arc<Identity>, later: &Timeline
         .map(|common| RecoveryPoint { shard: 0, entry: common + 1, command: 1 })
         .filter(|point| check_start_after_rollback(env, dir, &log, *point).is_ok());
     if let Some(point) = point {
-        // Writes are never truncated without a copy (R196). If it does not fit, the files are moved instead.
+        // Writes are never truncated without a copy (R196). If it does not fit, a node with one log moves the
+        // files instead.
         let may_truncate = !drops_writes || copy.copy_files().await?;
         if may_truncate {
             return truncate(env, dir, point).await;
@@ -145,9 +146,6 @@ async fn drop_lost_entries(env: &Env, identity: &Arc<Identity>, later: &Timeline
 async fn truncate(env: &Env, dir: &Path, point: RecoveryPoint) -> io::Result<()> {
     debug_assert!(point.shard == 0 && point.command == 1, "a rewind drops whole entries of log 0");
     let log = open(env, dir)?;
-
-    // A snapshot from the leader may lie beyond the end of the log.
-    snapshots_of(env, dir, &log, SHARD)?.remove_from(point.entry)?;
     roll_back(env, dir, &log, point).await?;
 
     tracing::warn!(index = point.entry - 1, "rewound the log to follow the later timeline");

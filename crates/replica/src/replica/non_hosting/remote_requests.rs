@@ -24,6 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of a request that scans all data.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 const LEADER_CHANGED: &str = "another node has taken over one of the shards meanwhile: try again";
+const CANNOT_WRITE: &str = "the leader of a shard cannot write a snapshot: see its log and its disk";
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) enum RemoteRequest {
@@ -90,9 +91,7 @@ impl RemoteRequests {
         let end = Instant::now() + REQUEST_TIMEOUT;
         while !shard.is_snapshotting() && shard.stats().snapshots == before {
             if !shard.snapshot() || Instant::now() > end {
-                return Err(io::Error::other(
-                    "the leader of a shard cannot write a snapshot: see its log and its disk",
-                ));
+                return Err(io::Error::other(CANNOT_WRITE));
             }
             clock::sleep(POLL_INTERVAL).await;
         }
@@ -105,6 +104,9 @@ impl RemoteRequests {
     async fn pin(&self, shard: &Replica) -> io::Result<Option<PinResponse>> {
         let before = self.before.get().ok_or_else(|| io::Error::other(LEADER_CHANGED))?;
         if shard.stats().snapshots == before {
+            if shard.snapshots_in_progress() == 0 {
+                return Err(io::Error::other(CANNOT_WRITE));
+            }
             return Ok(None);
         }
 

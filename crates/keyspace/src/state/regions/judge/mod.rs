@@ -1,5 +1,10 @@
 //! Folds one effect: runs it on the base, lists the conflicts that it causes, and leaves its mark.
 //!
+//! In active-active regions, an *effect* is one write of some region to one key. Every region *folds* the
+//! effects in the order of their times, once no earlier one can arrive, and so computes the same value: the
+//! *base*. A folded write leaves a *mark* until all regions have seen it. An effect that replaces a mark
+//! which its writer had not seen is a conflict.
+//!
 //! | module | contents |
 //! |---|---|
 //! | `overwritten` | the earlier writes that an effect replaces without having seen them |
@@ -43,6 +48,7 @@ struct Judge<'a> {
     progress: &'a Progress,
     target: Target,
     conflicts: &'a mut Conflicts,
+    /// Whether the cluster version is at least 8.
     follows_merge_rules: bool,
 }
 
@@ -94,9 +100,14 @@ impl KeyHistory {
 
         let existed = self.base.is_some();
         let replaces_path = op.has_path() && replaces(op);
-        // A value that is replaced whole is taken out, so that it can be freed lazily.
-        let old = if replaces_path { self.base.clone() } else { self.base.take_if(|_| op.is_whole()) };
-        // A conditional `Del` fails on a missing key, but here the line above has taken the key.
+        let old = if replaces_path {
+            // The conflicts follow from a comparison of the values before and after.
+            self.base.clone()
+        } else {
+            // A value that is replaced whole is taken out, so that it can be freed lazily.
+            self.base.take_if(|_| op.is_whole())
+        };
+        // A conditional `Del` fails on a missing key, but here `old` has taken the key.
         let is_done = run(&mut self.base, &effect, fold.rules) || (existed && op == Op::Del);
 
         // Whether a write at a path succeeds is known only afterwards.
@@ -105,6 +116,7 @@ impl KeyHistory {
             && let Place::Path(path) = place
         {
             let edit = Edit::between(old.as_ref(), self.base.as_ref());
+            // The object was there already, so this effect has changed nothing and needs no mark.
             if op == Op::JsonObject && edit.has_kept_object(path) {
                 return;
             }
