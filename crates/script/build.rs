@@ -25,7 +25,11 @@ fn main() -> Result<()> {
     println!("cargo::rerun-if-changed={ADDITIONS}");
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
 
+    // An earlier build may have left files that no longer exist.
     let source = out_dir.join("lua");
+    if source.exists() {
+        fs::remove_dir_all(&source)?;
+    }
     copy_c_files(&find_lua_src(&out_dir)?.join("lua-5.1.5"), &source)?;
     copy_c_files(Path::new(ADDITIONS), &source)?;
     apply_patch(&fs::read_to_string(Path::new(ADDITIONS).join("sandbox.patch"))?, &source)?;

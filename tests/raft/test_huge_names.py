@@ -1,4 +1,4 @@
-"""A key, a field or a member cannot be divided between the slices of a snapshot, however long it is."""
+"""A snapshot with a huge key, field or member can be loaded."""
 
 import pytest
 from support.command_line import quorate

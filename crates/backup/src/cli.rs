@@ -119,16 +119,32 @@ pub struct Restore {
 
     /// Replay the whole log, compare the state with each base backup, and list the intervals that cannot be
     /// restored
-    #[arg(long, conflicts_with_all = ["time", "before", "deletions", "data_dir", "into"], help_heading = "Point in time")]
+    #[arg(
+        long,
+        conflicts_with_all = ["time", "before", "deletions", "data_dir", "into"],
+        help_heading = "Point in time"
+    )]
     pub(crate) verify: bool,
 
     /// Restore the state at this time: '2026-12-18 10:15:30' (UTC), 2026-12-18T12:15+02:00, '2026-12-18 11:15
     /// Europe/Berlin', or -10m
-    #[arg(long, value_name = "TIME", value_parser = parse_time, allow_hyphen_values = true, help_heading = "Point in time")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        value_parser = parse_time,
+        allow_hyphen_values = true,
+        help_heading = "Point in time"
+    )]
     pub(crate) time: Option<u64>,
 
     /// Restore the state just before this command, as listed by --deletions
-    #[arg(long, value_name = "ENTRY:COMMAND", value_parser = parse_point, conflicts_with = "time", help_heading = "Point in time")]
+    #[arg(
+        long,
+        value_name = "ENTRY:COMMAND",
+        value_parser = parse_point,
+        conflicts_with = "time",
+        help_heading = "Point in time"
+    )]
     pub(crate) before: Option<RecoveryPoint>,
 
     /// List the commands that deleted many keys, such as FLUSHALL
@@ -216,7 +232,12 @@ pub struct Recover {
     pub(crate) separate: bool,
 
     /// Confirm --accept-loss with the ID of the node that owns this directory
-    #[arg(long, value_name = "N", requires = "accept_loss", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        requires = "accept_loss",
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
     pub node_id: Option<u64>,
 
     /// Confirm --accept-loss without checking the node ID, and even if a shard has no copy

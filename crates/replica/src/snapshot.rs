@@ -45,8 +45,7 @@ pub(crate) use write::Writer;
 pub(crate) const MAGIC: &[u8; 8] = b"QUORSNP\x01";
 /// The length and the checksum that precede a chunk.
 const CHUNK_HEADER_BYTES: usize = 8;
-/// The largest chunk that is written. Releases up to a73f3298 read no larger one, but wrote one for a key or
-/// a member of that size.
+/// The largest chunk that is written. Releases up to a73f3298 wrote a larger one for a key of that size.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 /// How many bytes of a file are read at once.
 pub(crate) const READ_BYTES: usize = 1 << 20;
@@ -231,9 +230,10 @@ impl SnapshotStore {
 
     /// Removes the snapshots that cover `index`. Blocks; never call it while a node runs.
     pub(crate) fn remove_from(&self, index: u64) -> io::Result<()> {
-        let covers = |meta: &SnapshotMeta| meta.last_log_id.as_ref().is_some_and(|id| id.index >= index);
-        let newer = self.all()?.into_iter().filter(|(meta, _)| covers(meta));
-        let mut ops: Vec<Op> = newer.map(|(_, file)| Op::Remove { path: file.path.to_path_buf() }).collect();
+        // The names decide, because an older snapshot may be unreadable.
+        let covers = |name: &String| Self::last_entry_of(name).is_some_and(|(last, _term)| last >= index);
+        let newer = self.env.disk.list(&self.dir)?.into_iter().filter(covers);
+        let mut ops: Vec<Op> = newer.map(|name| Op::Remove { path: self.dir.join(name) }).collect();
         ops.push(Op::SyncDir { path: self.dir.clone() });
         self.env.disk.run(ops)
     }

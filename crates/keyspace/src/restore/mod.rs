@@ -39,9 +39,6 @@ use crate::state::snapshots::snapshot::{SNAPSHOT_FORMAT, frame};
 use crate::state::storage::key::Key;
 use crate::state::storage::table::{Record, VERSION_MAX};
 
-/// The longest accepted frame body. Only huge settings come near it.
-const FRAME_LEN_MAX: usize = 64 << 20;
-
 /// The size of a frame's kind and length.
 const FRAME_HEAD_LEN: usize = 5;
 
@@ -319,7 +316,8 @@ fn frame_at(bytes: &[u8]) -> Result<Option<Frame<'_>>> {
     let Some((head, rest)) = bytes.split_first_chunk::<FRAME_HEAD_LEN>() else { return Ok(None) };
     let [kind, len @ ..] = *head;
     let len = u32::from_le_bytes(len) as usize;
-    if !(frame::BEGIN..=frame::LAST).contains(&kind) || len > FRAME_LEN_MAX {
+    // Any length is valid, because a key is never divided between frames. A wrong one allocates nothing.
+    if !(frame::BEGIN..=frame::LAST).contains(&kind) {
         return Err(RestoreError::Damaged);
     }
     Ok(rest.split_at_checked(len).map(|(body, rest)| (kind, body, rest)))

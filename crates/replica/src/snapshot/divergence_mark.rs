@@ -21,12 +21,12 @@ pub(crate) struct DivergenceMark {
 
 impl DivergenceMark {
     /// `None` if there is no such file. A damaged one still shows that the snapshots are wrong.
-    pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Option<Self> {
-        let parsed = match disk.read(path, 0, FILE_BYTES_MAX) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-            read => read.ok().and_then(|bytes| Self::parse(&bytes)),
+    pub(crate) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<Self>> {
+        let bytes = match disk.read(path, 0, FILE_BYTES_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read?,
         };
-        Some(parsed.unwrap_or(Self { index: 0, excluded: Vec::new() }))
+        Ok(Some(Self::parse(&bytes).unwrap_or(Self { index: 0, excluded: Vec::new() })))
     }
 
     fn parse(bytes: &[u8]) -> Option<Self> {

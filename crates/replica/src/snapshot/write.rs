@@ -126,8 +126,7 @@ impl Writer {
             && !self.pause.is_active(self.log.stats().groups)
     }
 
-    /// Appends a part of the state. A key or a member is never divided between parts, so a part can need
-    /// several chunks.
+    /// Appends a part of the state. A part with a huge key needs several chunks.
     pub(crate) fn write_state(&mut self, data: &[u8]) {
         for chunk in data.chunks(CHUNK_BYTES_MAX) {
             self.write_chunk(chunk);

@@ -88,7 +88,7 @@ impl RpcServer {
             return Ok(self.leads());
         }
 
-        let asked = Instant::now();
+        let asked = self.leadership.raft_clock.now();
         let is_copy = match timeout(IDENTIFY_TIMEOUT, self.peers.dialer.identify(id, &member.bus)).await {
             Ok(Ok((there, _))) => there.incarnation == caller.incarnation && there.run() != caller.run(),
             // Nothing listens at the member's address.
@@ -120,12 +120,12 @@ impl RpcServer {
         self.raft.metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// Whether a member has responded to this node, as its leader, after `since`.
+    /// Whether a member has responded to this node, as its leader, after `since`. That is a reading of
+    /// openraft's clock, which falls behind real time whenever the timeouts are stretched.
     fn has_heard(&self, id: NodeId, since: Instant) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id).cloned().flatten());
-        // The clock of openraft falls behind real time whenever the timeouts are stretched.
-        last.is_some_and(|last| self.leadership.raft_clock.real(last.0) > since)
+        last.is_some_and(|last| last.0 > since)
     }
 }

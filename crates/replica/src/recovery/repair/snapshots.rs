@@ -118,7 +118,7 @@ impl Findings {
         // Checksums do not show which snapshots of a diverged replica are wrong, so all of them are replaced
         // (R146).
         let marker = snapshot_dir(dir, shard).join(DIVERGED_FILE);
-        if let Some(DivergenceMark { index, excluded }) = DivergenceMark::read(&*env.disk, &marker) {
+        if let Some(DivergenceMark { index, excluded }) = DivergenceMark::read(&*env.disk, &marker)? {
             let newest = files.last().map(|((index, _), _)| *index);
             needed = needed.max(Some(index)).max(newest);
             unusable.extend(files.into_iter().map(|(_, file)| Unusable { file, why: String::new() }));
