@@ -81,10 +81,12 @@ fn catching_seed(bug: Bug) -> u64 {
     match bug {
         Bug::TruncatedSuffixReturns | Bug::TruncateCommitted | Bug::CachesOutliveSnapshot => 1,
         Bug::ExpiryInvalidatedLate | Bug::RecoveredShardKeepsLocks | Bug::SharedLockIgnored => 1,
-        Bug::SkipFsync | Bug::CommitRecordNotSynced | Bug::VoidChosenByNumber | Bug::OldTermAccepted => 2,
+        Bug::SkipFsync => 1,
+        Bug::VoidChosenByNumber | Bug::OldTermAccepted => 2,
         Bug::LearnerAheadOfFsync | Bug::NoLeaseMargin | Bug::FormerVoterIsElected => 3,
         Bug::FirstEntryOfTermNotSynced => 3,
         Bug::FoundSnapshotNotSynced => 4,
+        Bug::CommitRecordNotSynced => 6,
         Bug::IgnoreFailedFsync => 8,
         Bug::SnapshotBeforeLog => 13,
         _ => 0,

@@ -1,5 +1,6 @@
 //! Incremental serialization of all records. Snapshots and the content digest share this encoding.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 
 use quorate_data::collection::{self, Collection, kind};
@@ -60,6 +61,9 @@ struct LargeValue {
     index: usize,
     /// The bytes already written of the string, or of that field including its length prefix.
     offset: usize,
+    /// That field, if it is partly written and the collection had to encode it. Encoding a huge one again for
+    /// each chunk would take quadratic time.
+    encoded: Option<Vec<u8>>,
 }
 
 impl Contents {
@@ -126,7 +130,7 @@ impl Contents {
 
 impl LargeValue {
     fn new(head: Vec<u8>, value: Value) -> Self {
-        Self { head, value, begun: false, index: 0, offset: 0 }
+        Self { head, value, begun: false, index: 0, offset: 0, encoded: None }
     }
 
     /// Writes one chunk of at most about `bytes_max`. Returns its length and whether it was the last.
@@ -148,7 +152,7 @@ impl LargeValue {
             Parts::Collection(collection) => {
                 buffer.clear();
                 (self.index, self.offset) =
-                    put_fields(buffer, collection, self.index, self.offset, bytes_max);
+                    put_fields(buffer, collection, self.index, self.offset, &mut self.encoded, bytes_max);
                 sink.chunk(buffer);
                 (buffer.len(), self.index == collection.field_count())
             }
@@ -161,15 +165,20 @@ impl LargeValue {
 }
 
 /// Appends the fields of a value until `buffer` has `bytes_max`. Takes and returns the position: a field, and
-/// an offset in it that includes its length prefix.
+/// an offset in it that includes its length prefix. `encoded` is [`LargeValue::encoded`].
 fn put_fields(
     buffer: &mut Vec<u8>,
     collection: &dyn Collection,
     mut index: usize,
     mut offset: usize,
+    encoded: &mut Option<Vec<u8>>,
     bytes_max: usize,
 ) -> (usize, usize) {
-    for field in collection.fields_from(index) {
+    let begun = encoded.take().map(Cow::Owned);
+    let next = index + usize::from(begun.is_some());
+    let later = (next < collection.field_count()).then(|| collection.fields_from(next));
+
+    for field in begun.into_iter().chain(later.into_iter().flatten()) {
         let mut head = Vec::with_capacity(10);
         put_varint(&mut head, field.len() as u64);
         let whole = [&head[..], &field];
@@ -181,6 +190,9 @@ fn put_fields(
             offset += len;
         }
         if offset < head.len() + field.len() {
+            if let Cow::Owned(field) = field {
+                *encoded = Some(field);
+            }
             return (index, offset);
         }
         (index, offset) = (index + 1, 0);
