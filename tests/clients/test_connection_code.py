@@ -168,13 +168,14 @@ def assert_survives_a_failover(block, cluster, command_for, single=None):
 
     with subprocess.Popen(command, cwd=HERE, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
         try:
-            assert select.select([program.stdout], [], [], LIMIT_S)[0] and program.stdout.readline() == "calm\n"
+            # valkey-glide logs its redirections to standard output.
+            assert select.select([program.stdout], [], [], LIMIT_S)[0] and "calm\n" in program.stdout
             leader.kill()
             printed, _ = program.communicate("killed\n", timeout=LIMIT_S)
         finally:
             program.kill()
 
-    assert (program.returncode, printed) == (0, "kept\n")
+    assert program.returncode == 0 and "kept" in printed.splitlines(), printed
     assert as_plain_client(follower, "GET", "after") == b"written"
 
 

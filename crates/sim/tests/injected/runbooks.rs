@@ -32,7 +32,7 @@ fn the_operator_finds_a_lost_log_tail() {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_a_takeover_that_does_nothing() {
-    find(Bug::TakeoverTrustsLocalRole, Promise::TokensGrow, 115);
+    find(Bug::TakeoverTrustsLocalRole, Promise::TokensGrow, 129);
 }
 
 #[test]
