@@ -69,7 +69,7 @@ fn the_operator_finds_an_older_copy_that_votes_after_a_restart() {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
-    find(Bug::CopyIsNotInformed, Promise::OneWriter, 589);
+    find(Bug::CopyIsNotInformed, Promise::OneWriter, 987);
 }
 
 #[test]
