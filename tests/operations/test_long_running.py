@@ -101,7 +101,8 @@ def test_defragmentation_reaches_values_of_tens_of_kilobytes(make_cluster):
 
     node.call("CONFIG", "SET", "activedefrag", "yes")
     eventually(lambda: figure(node, "memory", "mem_fragmentation_bytes") < wasted * 0.6, f"less than {wasted} bytes are wasted", timeout=60)
-    assert figure(node, "stats", "active_defrag_hits") > 200
+    # The pass may still be running.
+    eventually(lambda: figure(node, "stats", "active_defrag_hits") > 200, "most of the 375 values have moved", timeout=60)
 
 
 @pytest.mark.extended
