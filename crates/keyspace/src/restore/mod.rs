@@ -316,7 +316,8 @@ fn frame_at(bytes: &[u8]) -> Result<Option<Frame<'_>>> {
     let Some((head, rest)) = bytes.split_first_chunk::<FRAME_HEAD_LEN>() else { return Ok(None) };
     let [kind, len @ ..] = *head;
     let len = u32::from_le_bytes(len) as usize;
-    // Any length is valid, because a key is never divided between frames. A wrong one allocates nothing.
+    // Any length is valid, because a key is never divided between frames. After a wrong one, the caller
+    // buffers only the input that really arrives, and at most 4 GiB.
     if !(frame::BEGIN..=frame::LAST).contains(&kind) {
         return Err(RestoreError::Damaged);
     }
