@@ -13,6 +13,7 @@ from support.resp_client import Connection
 
 KINDS = {"kill", "kill-all", "stop", "restart", "transfer", "partition", "one-way", "slow"}
 DISK_KINDS = {"power-loss", "disk-full", "damage", "damage-several"}
+WORKLOADS = {"jobs", "json", "filters", "search"}
 # Judges promises, not the machine: nodes may take their time to start when it is busy.
 PATIENT = ["--heal-within", "120"]
 
@@ -38,6 +39,11 @@ def broken(report):
     return {promise for promise, verdict in verdicts(report).items() if verdict != "kept"}
 
 
+def workloads(report, verdict):
+    """The workloads that have this verdict."""
+    return {row["workload"] for row in report["workloads"] if row["verdict"] == verdict}
+
+
 def test_all_faults_and_every_promise_is_kept(tmp_path, figures):
     code, report = result(torture(tmp_path / "run", "--seconds", "20", "--seed", "1"))
     assert (code, report["violations"], broken(report)) == (0, 0, set()), report["verdicts"]
@@ -58,7 +64,9 @@ def test_all_faults_and_every_promise_is_kept(tmp_path, figures):
     assert 0 < report["memory"]["peak_bytes"] < report["memory"]["limit_bytes"]
     operations = report["operations"]
     assert operations["acknowledged"] > 500 and operations["lost"] == 0, operations
-    assert len(operations["by_kind"]) == 19, operations
+    # Of the 30 kinds, the deletions from filters are so rare that a slow run can lack them.
+    assert len({"filter deletions", *operations["by_kind"]}) == 30, operations
+    assert workloads(report, "kept") == WORKLOADS and all(row["progress"] for row in report["workloads"]), report["workloads"]
     assert 0 <= report["restored_ms"] < 60_000
     history = (tmp_path / "run" / "history.jsonl").read_text().splitlines()
     assert len(history) == operations["total"]
@@ -70,6 +78,7 @@ def test_all_faults_and_every_promise_is_kept(tmp_path, figures):
 def test_transactions_over_shards_keep_every_promise(tmp_path):
     code, report = result(torture(tmp_path / "run", "--seconds", "10", "--seed", "3", "--shards", "4", "--set", "shard-logs=separate", "--network", "proxy"))
     assert (code, report["shards"], broken(report)) == (0, 4, set()), report["verdicts"]
+    assert workloads(report, "kept") == WORKLOADS, report["workloads"]
     assert report["restored_ms"] is not None and "--shards 4" in (tmp_path / "run" / "README.txt").read_text()
     shutil.rmtree(tmp_path / "run")
 
@@ -80,6 +89,7 @@ def test_a_lost_majority_of_a_group_is_recovered_without_a_lost_write(tmp_path):
     args = ["--seconds", "8", "--seed", "1", "--nodes", "6", "--shards", "4", "--clients", "6", "--faults", "majority-loss,move"]
     code, report = result(torture(tmp_path / "run", *args, *groups, "--network", "proxy"))
     assert (code, broken(report)) == (0, set()), report["verdicts"]
+    assert workloads(report, "not run") == {"search"}, report["workloads"]
     assert "--set 'shard-groups=2'" in (tmp_path / "run" / "README.txt").read_text()
     shutil.rmtree(tmp_path / "run")
 
@@ -120,6 +130,7 @@ def test_redis_with_sentinel_loses_acknowledged_writes_in_partitions(tmp_path, f
     """The attack is one: a primary that is cut off acknowledges what its successor never gets."""
     args = ["--seconds", "45", "--faults", "partition", "--seed", "1", "--target", "redis-sentinel"]
     code, report = result(torture(tmp_path / "run", *args))
+    assert workloads(report, "not run") == WORKLOADS, report["workloads"]
     if code == 0:
         assert report["operations"]["lost"] == 0, report["operations"]
         pytest.skip("on this machine Sentinel named no successor while a primary was cut off: Redis had nothing to lose")
@@ -135,10 +146,14 @@ def test_what_cannot_be_done_is_refused_at_once(tmp_path):
     for args, reason in (
         (["--faults", "earthquake"], "one-way"),
         (["--target", "redis-sentinel", "--shards", "2"], "only for Quorate"),
+        (["--tls", "--regions", "2"], "cannot be used with"),
+        (["--tls", "--network", "proxy", "--faults", "partition"], "needs network namespaces"),
+        (["--upgrade-from", str(tmp_path / "missing"), "--network", "proxy", "--faults", "kill"], "no such file"),
         (["--keep", str(tmp_path)], "not empty"),
         (["--target", "redis-sentinel", "--nodes", "2"], "at least 3"),
     ):
-        done = subprocess.run([binary(), "torture", *args], capture_output=True, text=True, timeout=60)
+        environment = {**os.environ, "TMPDIR": str(tmp_path)}
+        done = subprocess.run([binary(), "torture", *args], capture_output=True, text=True, timeout=60, env=environment)
         assert done.returncode != 0 and reason in done.stderr, (args, done.stderr)
 
 

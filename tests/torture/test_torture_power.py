@@ -9,7 +9,7 @@ import time
 
 import pytest
 from support.cluster import binary, eventually
-from test_torture import broken, result, torture, verdicts
+from test_torture import WORKLOADS, broken, result, torture, verdicts, workloads
 
 NOBODY = 65534
 # A name of the tool's file systems, as /proc/mounts shows them.
@@ -48,6 +48,7 @@ def test_a_power_loss_loses_nothing(tmp_path, figures):
     assert any("all nodes" in text for text in what) and any("node " in text for text in what), what
     assert report["operations"]["unique_acknowledged"] > 50, report["operations"]
     assert set(report["faults"]) == {"power-loss"}
+    assert workloads(report, "kept") == WORKLOADS, report["workloads"]
     figures(power_losses=report["faults"]["power-loss"], lost=report["operations"]["lost"])
     shutil.rmtree(tmp_path / "honest")
 

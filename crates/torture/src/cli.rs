@@ -25,6 +25,13 @@ What it does:
                   no client reads a value that was never written
   fast-failover   write pauses depend on the machine, so they are only measured
 
+  The same clients run four more workloads. Each has its own verdict, and fails the run if it achieves nothing:
+
+  jobs            an acknowledged job is completed once or stays queued, and is not delivered after its completion
+  json            the paths of a JSON document are linearizable, and no append is lost or doubled
+  filters         Bloom and cuckoo filters have no false negatives
+  search          a search returns exactly the documents that match at one instant
+
   The faults power-loss, disk-full, damage and damage-several put each node's data on an in-memory file system that
   tracks what was synced. A power loss drops, tears or reorders the rest. This needs root and FUSE (/dev/fuse);
   otherwise these faults are skipped, and the report says so. The mounts are private to the tool, so nothing stays
@@ -59,6 +66,8 @@ Examples:
   quorate torture --seconds 900 --nodes 5 --clients 32
   quorate torture --faults kill,partition --seed 7 --keep /tmp/torture
   quorate torture --nodes 6 --shards 6 --groups 2 --megabytes 600 --jobs 500000
+  quorate torture --tls
+  quorate torture --upgrade-from /usr/bin/quorate
   quorate torture --regions 2
   sudo quorate torture --regions 2 --arbiter --faults power-loss,damage
   quorate torture --regions 3
@@ -129,6 +138,16 @@ pub struct Torture {
         value_parser = clap::value_parser!(u64).range(..=900_000)
     )]
     pub(crate) jobs: u64,
+
+    /// Use TLS for the clients and the cluster bus, with generated certificates. Network faults then need
+    /// namespaces
+    #[arg(long, conflicts_with_all = ["regions", "target"])]
+    pub(crate) tls: bool,
+
+    /// Start the cluster with this older binary, and upgrade it during the faults. They last until the
+    /// upgrade has finished, and then for a third of --seconds or longer
+    #[arg(long, value_name = "BINARY", conflicts_with_all = ["regions", "target"])]
+    pub(crate) upgrade_from: Option<PathBuf>,
 
     /// Faults to inject, separated by commas [default: all that this machine supports]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]

@@ -14,6 +14,7 @@ use quorate_resp::Value;
 use crate::history::{Answer, Call, Event};
 use crate::keys::{self, ACCOUNTS};
 use crate::target::{ErrorCodes, Route};
+use crate::workloads::{Chooser, Workloads};
 
 /// The client timeouts. Each connection picks one: much shorter than a node's `write-timeout` (5 s), or
 /// longer.
@@ -45,10 +46,11 @@ pub(crate) struct Control {
     last_acknowledged: AtomicU64,
     connections: AtomicU64,
     expiring_keys: AtomicU64,
+    pub(crate) workloads: Workloads,
 }
 
 impl Control {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(workloads: Workloads) -> Self {
         Self {
             stop: AtomicBool::new(false),
             start: Instant::now(),
@@ -56,6 +58,7 @@ impl Control {
             last_acknowledged: AtomicU64::new(0),
             connections: AtomicU64::new(0),
             expiring_keys: AtomicU64::new(0),
+            workloads,
         }
     }
 
@@ -122,6 +125,7 @@ pub(crate) struct Worker<'a> {
     /// One connection for linearizable operations, and one in READONLY mode.
     connections: [Option<Connection>; 2],
     next: u64,
+    chooser: Chooser<'a>,
     client_history: ClientHistory,
 }
 
@@ -136,6 +140,7 @@ impl<'a> Worker<'a> {
             control,
             connections: [None, None],
             next: 0,
+            chooser: Chooser::new(&control.workloads),
             client_history: ClientHistory::default(),
         }
     }
@@ -164,21 +169,26 @@ impl<'a> Worker<'a> {
     /// Chooses the next operation. The balances of a transfer are filled in when it is executed.
     fn next_call(&mut self) -> Call {
         let (at, draw) = (self.control.time(), self.rng.u64(..));
+        let unique = self.number();
+        if let Some(operation) = self.chooser.next(&mut self.rng, at, unique) {
+            return Call::Workload(operation);
+        }
+
         let follower = self.route.reads_followers();
         match self.rng.u32(..100) {
-            0..18 => Call::Note(self.number()),
+            0..18 => Call::Note(unique),
             18..20 => Call::Total,
-            20..35 => Call::Write { register: keys::register_at(at, draw), value: self.number() },
+            20..35 => Call::Write { register: keys::register_at(at, draw), value: unique },
             35..50 => Call::Read { register: keys::register_at(at, draw) },
             50..58 => Call::Increment { counter: keys::counter_at(at, draw), follower: false },
             58..63 => Call::Count { counter: keys::counter_at(at, draw), follower: false },
             63..66 => Call::Increment { counter: keys::counter_at(at, draw), follower },
             66..74 => Call::Count { counter: keys::counter_at(at, draw), follower },
-            74..82 => Call::Append { list: keys::list_at(at, draw), value: self.number() },
+            74..82 => Call::Append { list: keys::list_at(at, draw), value: unique },
             82..84 => Call::List { list: keys::list_at(at, draw) },
-            84..86 => Call::Push { queue: keys::queue_at(at, draw), value: self.number() },
+            84..86 => Call::Push { queue: keys::queue_at(at, draw), value: unique },
             86..88 => Call::Pop { queue: keys::queue_at(at, draw) },
-            88..91 => self.next_transfer(),
+            88..91 => self.next_transfer(unique),
             91..93 => Call::Audit,
             93..95 => {
                 let key = self.control.expiring_keys.fetch_add(1, Ordering::Relaxed);
@@ -188,14 +198,14 @@ impl<'a> Worker<'a> {
                 let newest = self.control.expiring_keys.load(Ordering::Relaxed);
                 Call::Sight { key: newest.saturating_sub(draw % EXPIRING_KEYS_READ) }
             }
-            _ => Call::Pipeline { key: self.number() },
+            _ => Call::Pipeline { key: unique },
         }
     }
 
-    fn next_transfer(&mut self) -> Call {
+    fn next_transfer(&mut self, number: u64) -> Call {
         let from = self.rng.usize(..ACCOUNTS);
         let to = (from + self.rng.usize(1..ACCOUNTS)) % ACCOUNTS;
-        let (number, amount) = (self.number(), self.rng.i64(1..10));
+        let amount = self.rng.i64(1..10);
         match self.rng.bool() {
             true => Call::Transfer { number, from, to, amount, seen: (0, 0) },
             false => Call::Payment { number, from, to, amount },
@@ -231,6 +241,9 @@ impl<'a> Worker<'a> {
         // An operation that was never sent is not recorded.
         let Some(answer) = answer else { return false };
         self.control.operations.fetch_add(1, Ordering::Relaxed);
+        if let Call::Workload(operation) = call {
+            self.chooser.observe(operation, &answer);
+        }
         let outcome = answer.outcome();
         if outcome == quorate_checkers::OpOutcome::Acknowledged && call.writes() {
             self.control.last_acknowledged.fetch_max(end, Ordering::Relaxed);
@@ -318,6 +331,11 @@ impl Requester<'_> {
             }
             Call::Sight { key } => self.request(&["EXISTS", &keys::expiring(*key)], count),
             Call::Pipeline { key } => self.pipeline(*key),
+            Call::Workload(operation) => {
+                let reply = self.client.call(&operation.request().command());
+                let answer = reply.as_ref().ok().and_then(|reply| operation.request().answer(reply));
+                answer.unwrap_or_else(|| self.classify(reply, |_| None))
+            }
             Call::Transfer { number, from, to, amount, .. } => {
                 return self.transfer(*number, *from, *to, *amount);
             }
@@ -518,7 +536,7 @@ mod tests {
 
     #[test]
     fn the_workload_has_everything_in_it() {
-        let (control, route) = (Control::new(), Route::nodes(Vec::new()));
+        let (control, route) = (Control::new(Workloads::default()), Route::nodes(Vec::new()));
         let mut worker = Worker::new(1, 7, &route, &control);
         let kinds: std::collections::BTreeSet<&str> = (0..2000).map(|_| worker.next_call().kind()).collect();
         assert_eq!(kinds.len(), 19, "{kinds:?}");

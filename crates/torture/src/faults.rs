@@ -75,6 +75,9 @@ pub enum FaultKind {
     DamageSeveral,
     /// A majority of the voters is lost for good, followed by QUORATE RECOVER. Only if it is named
     MajorityLoss,
+    /// SIGTERM and restart of one node with the new binary. Only `--upgrade-from` injects it
+    #[value(skip)]
+    Upgrade,
 }
 
 impl FaultKind {
@@ -96,6 +99,7 @@ impl FaultKind {
             Self::ZoneLoss => "zone-loss",
             Self::DamageSeveral => "damage-several",
             Self::MajorityLoss => "majority-loss",
+            Self::Upgrade => "upgrade",
         }
     }
 
@@ -315,8 +319,45 @@ impl<'a> FaultInjector<'a> {
             None if free.is_empty() => return Ok(()),
             None => free[usize::try_from(pick % free.len() as u64)?],
         };
-        let begun = self.inject(kind, node, leader, pick, slow, now)?;
-        let Some((what, nodes, undo)) = begun else { return Ok(()) };
+        if let Some(begun) = self.inject(kind, node, leader, pick, slow, now)? {
+            self.record(kind, node, leader, begun, now..now + duration);
+        }
+        Ok(())
+    }
+
+    /// Sends SIGTERM to a node for its upgrade. It starts again once it has exited. Returns false if another
+    /// fault occupies the node.
+    pub(crate) fn begin_upgrade(
+        &mut self,
+        node: u64,
+        now: Duration,
+        leader: Option<u64>,
+    ) -> anyhow::Result<bool> {
+        if self.active.iter().any(|active| active.nodes.contains(&node)) {
+            return Ok(false);
+        }
+        let Some(begun) = self.inject(FaultKind::Upgrade, node, leader, 0, Duration::ZERO, now)? else {
+            return Ok(false);
+        };
+        self.record(FaultKind::Upgrade, node, leader, begun, now..now);
+        Ok(true)
+    }
+
+    /// Whether a node is down for its upgrade.
+    pub(crate) fn is_upgrading(&self) -> bool {
+        self.active.iter().any(|active| self.records[active.record].kind == FaultKind::Upgrade)
+    }
+
+    /// Records a fault that [`Self::inject`] has begun, and schedules its end.
+    fn record(
+        &mut self,
+        kind: FaultKind,
+        node: u64,
+        leader: Option<u64>,
+        (what, nodes, undo): (String, BTreeSet<u64>, Undo),
+        time: std::ops::Range<Duration>,
+    ) {
+        let now = time.start;
         let record = FaultRecord {
             kind,
             what,
@@ -329,9 +370,8 @@ impl<'a> FaultInjector<'a> {
             end: nanos(now),
         };
         self.records.push(record);
-        let until = if matches!(undo, Undo::Nothing) { now } else { now + duration };
+        let until = if matches!(undo, Undo::Nothing) { now } else { time.end };
         self.active.push(Active { record: self.records.len() - 1, until, nodes, undo });
-        Ok(())
     }
 
     /// Whether a power loss hits all nodes. If fsync is ignored, only that reveals lost writes: the other
@@ -434,10 +474,11 @@ impl<'a> FaultInjector<'a> {
                 self.machines.signal(node, Signal::STOP)?;
                 (format!("{role}node {node}, stopped"), one, Undo::Continue(node))
             }
-            FaultKind::Restart => {
+            FaultKind::Restart | FaultKind::Upgrade => {
                 self.machines.signal(node, Signal::TERM)?;
                 self.terminating.insert(node, now);
-                (format!("{role}node {node}, restarted"), one, Undo::Start(vec![node]))
+                let how = if kind == FaultKind::Upgrade { "upgraded" } else { "restarted" };
+                (format!("{role}node {node}, {how}"), one, Undo::Start(vec![node]))
             }
             FaultKind::Transfer => {
                 let Some(leader) = leader else { return Ok(None) };

@@ -7,9 +7,10 @@ use quorate_client::Client;
 use quorate_resp::Value;
 
 use crate::clients::Control;
-use crate::history::{Call, Event};
+use crate::history::{Answer, Call, Event};
 use crate::keys;
 use crate::verdict::FinalState;
+use crate::workloads::{self, Operation};
 
 /// The number of commands per pipeline, and of elements per LRANGE.
 const BATCH_SIZE: usize = 500;
@@ -17,12 +18,12 @@ const BATCH_SIZE: usize = 500;
 /// Reads every key that occurs in the history.
 pub(crate) fn read<'a>(
     client: &mut Client,
-    events: impl Iterator<Item = &'a Event>,
+    events: impl Iterator<Item = &'a Event> + Clone,
     control: &Control,
 ) -> anyhow::Result<FinalState> {
     let (mut notes, mut registers, mut counters, mut lists, mut queues) =
         (BTreeSet::new(), BTreeSet::new(), BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-    for event in events {
+    for event in events.clone() {
         match event.call {
             Call::Note(number) => notes.insert(number),
             Call::Write { register, .. } | Call::Read { register } => registers.insert(register),
@@ -53,6 +54,7 @@ pub(crate) fn read<'a>(
     for queue in queues {
         final_state.queues.insert(queue, read_list(client, &keys::queue(queue))?);
     }
+    final_state.workloads = read_workloads(client, &workloads::final_reads(events))?;
     // A transfer whose client has timed out may still commit between these reads. Only one that is in the
     // journal causes a repetition.
     loop {
@@ -68,6 +70,19 @@ pub(crate) fn read<'a>(
             return Ok(final_state);
         }
     }
+}
+
+/// Executes the final reads of the workloads, in pipelines.
+fn read_workloads(client: &mut Client, reads: &[Operation]) -> anyhow::Result<Vec<(Operation, Answer)>> {
+    let mut answers = Vec::with_capacity(reads.len());
+    for batch in reads.chunks(BATCH_SIZE) {
+        let replies = client.pipeline(batch.iter().map(|read| read.request().command()))?;
+        for (read, reply) in batch.iter().zip(replies) {
+            let answer = read.request().answer(&reply).filter(|_| reply.as_error().is_none());
+            answers.push((*read, answer.with_context(|| format!("reading back: {read:?} got {reply:?}"))?));
+        }
+    }
+    Ok(answers)
 }
 
 /// Executes one command for each of the numbers, in pipelines.

@@ -1,12 +1,14 @@
 //! The history: the operations of the clients, and their results. These types define the format of
 //! `history.jsonl`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_checkers::OpOutcome;
 use serde::Serialize;
 
 use crate::keys::is_multi_key;
+use crate::workloads::Operation;
 
 /// One operation of one client.
 #[derive(Debug, Clone, Serialize)]
@@ -61,6 +63,9 @@ pub(crate) enum Call {
     Sight { key: u64 },
     /// SET, GET, SET, GET of a unique key in one pipeline. The values are `key * 2` and `key * 2 + 1`.
     Pipeline { key: u64 },
+    /// An operation on a job queue, a JSON document, a filter or a search index.
+    #[serde(untagged)]
+    Workload(Operation),
 }
 
 /// The result of an operation.
@@ -81,7 +86,11 @@ pub(crate) enum Answer {
     Sum(i64),
     /// The balances and the journal length that an audit read.
     Balances { balances: Vec<i64>, place: u64 },
-    /// EXEC failed because a watched key had changed.
+    /// A job, and the token of its claim.
+    Claim { job: u64, token: u64 },
+    /// The results of a search: the version of the document in each slot.
+    Documents(BTreeMap<usize, u64>),
+    /// EXEC failed because a watched key had changed, or QACK because its token was not valid.
     Aborted,
     /// The code of an error that means "not applied".
     Refused(String),
@@ -111,6 +120,9 @@ impl Answer {
 impl Call {
     /// Whether the operation is a write.
     pub(crate) fn writes(&self) -> bool {
+        if let Self::Workload(operation) = self {
+            return operation.request().writes();
+        }
         !matches!(
             self,
             Self::Read { .. }
@@ -144,6 +156,7 @@ impl Call {
             Self::Mortal { .. } => "writes with expiry",
             Self::Sight { .. } => "reads of expiring keys",
             Self::Pipeline { .. } => "pipelines",
+            Self::Workload(operation) => operation.request().kind(),
         }
     }
 }

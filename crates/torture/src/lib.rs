@@ -9,6 +9,8 @@
 //! | [`cli`], `selection` | command-line options; the faults that a run uses |
 //! | `target`, `sentinel` | the system under test: Quorate, or Redis with Sentinel |
 //! | `clients`, `keys`, `history` | the workload, its keys, and the recorded operations |
+//! | `workloads` | the operations and checkers for job queues, JSON documents, filters and search |
+//! | `tls`, `upgrade` | runs with TLS, and with a rolling upgrade |
 //! | `preload` | the data that is stored before the workload |
 //! | `faults`, `majority_loss` | the fault injector |
 //! | `network`, `netns` | network faults, through a TCP proxy or network namespaces |
@@ -17,7 +19,7 @@
 //! | `final_state`, `verdict` | reads all keys at the end; checks the history |
 //! | `restored` | checks point-in-time recovery from the backups of the run |
 //! | `regions`, `active_regions` | runs with a standby region and with active-active regions, which have their own workloads |
-//! | `report` | the report, as text or JSON |
+//! | `report`, `artifacts` | the report, as text or JSON; the files that a run keeps |
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,
@@ -25,6 +27,7 @@
 )]
 
 mod active_regions;
+mod artifacts;
 pub mod cli;
 mod clients;
 mod disks;
@@ -42,12 +45,15 @@ mod restored;
 mod selection;
 mod sentinel;
 mod target;
+mod tls;
+mod upgrade;
 mod verdict;
 mod watcher;
+mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::fs;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::thread;
@@ -61,6 +67,7 @@ use quorate_env::{Instant, wall_ms};
 use quorate_local::interrupt::{Interrupted, StopFlag, stop_flag};
 use quorate_local::{ClusterSpec, LocalCluster, free_ports};
 
+use artifacts::Artifacts;
 use clients::{ClientHistory, Control, Worker};
 use disks::Disks;
 use faults::{FaultInjector, FaultRecord};
@@ -70,8 +77,10 @@ use report::{Memory, Report};
 use selection::Selection;
 use sentinel::Redis;
 use target::{Machines, Route};
+use upgrade::Upgrade;
 use verdict::{FinalState, Findings};
 use watcher::{Observations, Watcher};
+use workloads::Workloads;
 
 pub use faults::FaultKind;
 pub use network::NetworkKind;
@@ -91,6 +100,10 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the clients keep running after the cluster has recovered.
 const RUN_AFTER_RECOVERY: Duration = Duration::from_secs(1);
+/// How much longer they run if a workload has achieved nothing.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// The cluster version of the first release, which does not report it.
+const FIRST_CLUSTER_VERSION: u64 = 5;
 /// The time limit for all nodes to reach the same log index after writes have stopped.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -208,18 +221,11 @@ struct WorkloadResult {
     healed: Option<Duration>,
 }
 
-/// The data that is written to the run directory for debugging.
-struct Artifacts {
-    client_histories: Vec<ClientHistory>,
-    faults: Vec<FaultRecord>,
-    violations: Vec<Violation>,
-}
-
 impl TortureRun<'_> {
     fn run_quorate(&self) -> anyhow::Result<(Report, Artifacts)> {
         let mut selection = Selection::new(self.command, &self.dir, self.seed)?;
         let disks = selection.disks.take();
-        let outcome = self.run_cluster(&selection, disks.as_ref());
+        let outcome = self.run_cluster(&mut selection, disks.as_ref());
         let passed = matches!(&outcome, Ok((report, _)) if report.violations == 0);
         if let Some(disks) = disks
             && (!passed || self.command.keep.is_some())
@@ -229,13 +235,9 @@ impl TortureRun<'_> {
         outcome
     }
 
-    fn run_cluster(
-        &self,
-        selection: &Selection,
-        disks: Option<&Disks>,
-    ) -> anyhow::Result<(Report, Artifacts)> {
+    /// The layout of the cluster, whose client ports start at `first`.
+    fn plan(&self, first: u16, own_disks: bool) -> anyhow::Result<ClusterSpec> {
         let nodes = self.command.nodes;
-        let first = free_ports(nodes * 2)?;
         let mut sets: Vec<String> = NODE_PARAMETERS.iter().map(|pair| (*pair).to_owned()).collect();
         let groups = self.command.groups.unwrap_or(1);
         ensure!(nodes.is_multiple_of(groups), "--nodes must be a multiple of --groups");
@@ -248,23 +250,46 @@ impl TortureRun<'_> {
         sets.push(format!("backup-to={}", backups.display()));
         sets.extend(self.command.shards.map(|shards| format!("shards={shards}")));
         sets.extend(self.command.set.iter().cloned());
-        let mut plan = ClusterSpec {
+        Ok(ClusterSpec {
             dir: self.dir.clone(),
             nodes,
             port: first,
             sets,
-            own_disks: disks.is_some(),
+            own_disks,
             ..ClusterSpec::default()
-        };
+        })
+    }
+
+    fn run_cluster(
+        &self,
+        selection: &mut Selection,
+        disks: Option<&Disks>,
+    ) -> anyhow::Result<(Report, Artifacts)> {
+        // Each node has a client port, the port that it announces for the proxy, and possibly a TLS port.
+        let nodes = self.command.nodes;
+        let first = free_ports(nodes * if self.command.tls { 3 } else { 2 })?;
+        let mut plan = self.plan(first, disks.is_some())?;
         let (test_network, network_info) = TestNetwork::new(self.command, first, first + nodes)?;
         test_network.configure(&mut plan);
+        if self.command.tls && matches!(test_network, TestNetwork::Proxy { .. }) {
+            selection.leave_out_network_faults(self.command, "with --tls, it needs network namespaces")?;
+        }
+        let tls_route = self.command.tls.then(|| tls::configure(&mut plan, first + 2 * nodes)).transpose()?;
+        if let Some(old) = &self.command.upgrade_from {
+            upgrade::configure(&mut plan, old)?;
+        }
+
         let mut cluster = LocalCluster::new(&plan)?;
         cluster.start(START_TIMEOUT, &self.stop).map_err(|error| match error.is::<Interrupted>() {
             true => error,
             false => error.context(test_network.hint()),
         })?;
         let shards = self.wait_for_shards(&cluster.nodes()[0].addr)?;
-        self.preload().store(&mut Client::connect(&cluster.nodes()[0].addr, None, START_TIMEOUT)?)?;
+        let mut client = Client::connect(&cluster.nodes()[0].addr, None, START_TIMEOUT)?;
+        self.preload().store(&mut client)?;
+        let cluster_version = admin::cluster_version(&mut client).unwrap_or(FIRST_CLUSTER_VERSION);
+        let workloads = Workloads::select(&mut client)?;
+        workloads.start(&mut client, cluster_version)?;
         self.print_progress(&format!(
             "{nodes} nodes run in {}, the first one on {}; network: {}; {} clients, {} s, seed {}",
             self.dir.display(),
@@ -276,13 +301,17 @@ impl TortureRun<'_> {
         ))?;
         let addrs: Vec<(u64, String)> =
             cluster.nodes().iter().map(|node| (node.id, node.addr.clone())).collect();
-        let route = Route::nodes(addrs.clone());
+        let route = tls_route.unwrap_or_else(|| Route::nodes(addrs.clone()));
         open_accounts(&route)?;
         if let Some(disks) = disks.filter(|_| self.command.ignore_fsync) {
             disks.ignore_fsync();
         }
+
         let watcher = Watcher::default();
-        let control = Control::new();
+        let control = Control::new(workloads);
+        let planned = Duration::from_secs(self.command.seconds);
+        let new_upgrade = || Upgrade::new(&self.dir, &addrs, &control.workloads, cluster_version, planned);
+        let mut upgrade = self.command.upgrade_from.is_some().then(new_upgrade);
         let (mut workload, final_state) = thread::scope(|scope| {
             for (id, addr) in &addrs {
                 let watcher = &watcher;
@@ -296,13 +325,16 @@ impl TortureRun<'_> {
                 disks,
                 kinds: &selection.kinds,
             };
-            let outcome = self.drive(testbed, &route, &control, &leader, &works);
+            let outcome = self.drive(testbed, &route, &control, upgrade.as_mut(), &leader, &works);
             let outcome = outcome.and_then(|mut workload| {
                 Ok((self.read_final_state(&route, &control, &mut workload)?, workload))
             });
             watcher.stop();
             outcome.map(|(final_state, workload)| (workload, final_state))
         })?;
+
+        let upgraded = upgrade.map(|upgrade| upgrade.outcome()).transpose();
+        workload.violations.extend(upgraded.as_ref().err().cloned());
         if let Some(violation) = self.check_convergence(&addrs)? {
             workload.violations.push(violation);
         }
@@ -331,12 +363,14 @@ impl TortureRun<'_> {
         workload.violations.extend(unexplained);
         let (mut report, artifacts) = self.build_report(
             workload,
+            &control,
             network_info,
             &selection.left_out,
             &final_state,
             Some(watcher.observations()),
         );
         report.shards = shards;
+        report.upgrade = upgraded.ok().flatten();
         report.restored_ms = restored.map(report::millis);
         Ok((report, artifacts))
     }
@@ -385,15 +419,22 @@ impl TortureRun<'_> {
         ))?;
         let route = redis.route();
         open_accounts(&route)?;
-        let control = Control::new();
+        let control = Control::new(Workloads::none("only for Quorate"));
         let lookup = redis.lookup();
         let leader = || lookup.primary();
         let works = || lookup.why_not_working();
         let testbed =
             Testbed { machines: &mut redis, network: &network, disks: None, kinds: &selection.kinds };
-        let mut workload = self.drive(testbed, &route, &control, &leader, &works)?;
+        let mut workload = self.drive(testbed, &route, &control, None, &leader, &works)?;
         let final_state = self.read_final_state(&route, &control, &mut workload)?;
-        Ok(self.build_report(workload, NetworkInfo::proxy(), &selection.left_out, &final_state, None))
+        Ok(self.build_report(
+            workload,
+            &control,
+            NetworkInfo::proxy(),
+            &selection.left_out,
+            &final_state,
+            None,
+        ))
     }
 
     /// Runs the clients while injecting faults, and then waits for the cluster to recover.
@@ -402,6 +443,7 @@ impl TortureRun<'_> {
         testbed: Testbed<'_>,
         route: &Route,
         control: &Control,
+        upgrade: Option<&mut Upgrade<'_>>,
         leader: &dyn Fn() -> Option<u64>,
         works: &dyn Fn() -> Option<String>,
     ) -> anyhow::Result<WorkloadResult> {
@@ -412,12 +454,13 @@ impl TortureRun<'_> {
             let mut injector = FaultInjector::new(testbed, self.seed);
             let mut violations = Vec::new();
             let outcome = self
-                .inject_faults(&mut injector, control, leader)
+                .inject_faults(&mut injector, control, upgrade, leader)
                 .and_then(|()| self.heal(&mut injector, control, works, &mut violations));
             control.stop();
             let client_histories =
                 clients.into_iter().map(|client| client.join().unwrap_or_default()).collect();
             let healed = outcome?;
+            violations.extend(control.workloads.without_progress());
             let (faults, problems) = injector.finish();
             violations.extend(problems.into_iter().map(|what| Violation::new(Promise::Heals, what)));
             Ok(WorkloadResult { client_histories, faults, violations, end: control.time(), healed })
@@ -428,15 +471,19 @@ impl TortureRun<'_> {
         &self,
         injector: &mut FaultInjector<'_>,
         control: &Control,
+        mut upgrade: Option<&mut Upgrade<'_>>,
         leader: &dyn Fn() -> Option<u64>,
     ) -> anyhow::Result<()> {
         let time = Duration::from_secs(self.command.seconds);
         let mut shown = Duration::ZERO;
         let (mut operations, mut pause) = (0, Duration::ZERO);
-        while control.time() < time {
+        while control.time() < upgrade.as_deref().map_or(time, Upgrade::end_of_faults) {
             ensure!(!self.stop.is_set(), Interrupted);
             let now = control.time();
             injector.tick(now, leader)?;
+            if let Some(upgrade) = &mut upgrade {
+                upgrade.tick(control.time(), injector, leader())?;
+            }
             pause = pause.max(now.saturating_sub(control.last_acknowledged()));
             if now >= shown + PROGRESS_INTERVAL {
                 let total = control.operations();
@@ -487,6 +534,14 @@ impl TortureRun<'_> {
         };
         self.print_progress(&format!("the cluster recovered after {:.1} s", healed.as_secs_f64()))?;
         thread::sleep(RUN_AFTER_RECOVERY);
+
+        // In a short run, the faults may have left a workload no time.
+        let deadline = Instant::now() + PROGRESS_TIMEOUT;
+        while !control.workloads.without_progress().is_empty() && Instant::now() < deadline {
+            ensure!(!self.stop.is_set(), Interrupted);
+            injector.check_exits(control.time());
+            thread::sleep(TICK);
+        }
         Ok((!late).then_some(healed))
     }
 
@@ -552,6 +607,7 @@ impl TortureRun<'_> {
     fn build_report(
         &self,
         workload: WorkloadResult,
+        control: &Control,
         network: NetworkInfo,
         left_out: &BTreeMap<&'static str, String>,
         final_state: &FinalState,
@@ -592,10 +648,13 @@ impl TortureRun<'_> {
             clients: self.command.clients,
             seed: self.seed,
             verdicts: report::verdicts(checked, &violations),
+            workloads: control.workloads.verdicts(&violations),
             violations: violations.len() as u64,
             operations: report::operations(&events, errors, &findings),
             network: network.name,
             network_reason: network.reason,
+            tls: self.command.tls,
+            upgrade: None,
             faults: kinds,
             faults_left_out: left_out.clone(),
             memory,
@@ -683,75 +742,4 @@ fn why_not_working(id: u64, addr: &str) -> Option<String> {
     let attempt = Client::connect(addr, None, REPLY_TIMEOUT)
         .and_then(|mut client| client.expect(&["SET", "torture:works", &id.to_string()]));
     attempt.err().map(|error| format!("node {id} does not accept writes: {error}"))
-}
-
-const README: &str = "\
-Results of `quorate torture`
-============================
-
-report.json     the verdict for each promise, its first violations, and all statistics
-violations.txt  all violations
-history.jsonl   every operation, one JSON object per line: client, connection, node, the times of request and reply
-                (nanoseconds since the clients started), the request and the reply
-faults.jsonl    the injected faults and their times
-node-*/         each node's log (quorate.log) and its data directory as the node left it (disk/data in runs with
-                disk faults)
-backups/        the continuous backups of the run
-restored/       a node that was restored from them to a random point in time
-
-How to find the cause
----------------------
-
-1. violations.txt names a key, and usually a client and a time. List all operations on that key:
-       grep '\"note\":123' history.jsonl          (also: register, counter, list, key)
-   They are sorted by \"begin\".
-2. faults.jsonl shows what happened just before. The node logs use wall-clock time; the history starts at about
-   the time when the last node reports that it is serving.
-3. The same seed produces the same faults at about the same times. The command is below.
-
-Please report the violation and attach this directory. A broken promise is the most serious kind of bug.
-";
-
-impl Artifacts {
-    fn write(&self, dir: &Path, report: &Report, command: &cli::Torture) -> anyhow::Result<()> {
-        let all = FaultKind::value_variants().iter().map(|kind| kind.name());
-        let faults: Vec<&str> = all.filter(|kind| !report.faults_left_out.contains_key(kind)).collect();
-        let again = format!(
-            "quorate torture --seconds {} --nodes {} --clients {} --seed {} --target {} --network {} \
-             --faults {}{}{}{}",
-            report.seconds,
-            report.nodes,
-            report.clients,
-            report.seed,
-            report.target,
-            report.network,
-            faults.join(","),
-            if report.shards > 1 { format!(" --shards {}", report.shards) } else { String::new() },
-            command
-                .set
-                .iter()
-                .map(|pair| format!(" --set '{}'", pair.replace('\'', r"'\''")))
-                .collect::<String>(),
-            if command.ignore_fsync { " --ignore-fsync" } else { "" }
-        );
-        fs::write(dir.join("README.txt"), format!("{README}\nTo repeat the run:\n    {again}\n"))?;
-        fs::write(dir.join("report.json"), serde_json::to_string_pretty(report)? + "\n")?;
-        let violations: Vec<String> =
-            self.violations.iter().map(|violation| format!("{violation}\n")).collect();
-        fs::write(dir.join("violations.txt"), violations.concat())?;
-        write_lines(&dir.join("faults.jsonl"), self.faults.iter())?;
-        let mut events: Vec<_> =
-            self.client_histories.iter().flat_map(|client_history| &client_history.events).collect();
-        events.sort_by_key(|event| event.begin);
-        write_lines(&dir.join("history.jsonl"), events.into_iter())
-    }
-}
-
-fn write_lines<T: serde::Serialize>(path: &Path, items: impl Iterator<Item = T>) -> anyhow::Result<()> {
-    let mut out = BufWriter::new(File::create(path).with_context(|| path.display().to_string())?);
-    for item in items {
-        serde_json::to_writer(&mut out, &item)?;
-        out.write_all(b"\n")?;
-    }
-    Ok(out.flush()?)
 }

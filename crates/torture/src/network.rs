@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use quorate_local::{ClusterSpec, bus_port};
+use quorate_local::{ClusterSpec, NodeHost, bus_port};
 
 use crate::cli;
 use crate::netns::Namespaces;
@@ -102,14 +102,20 @@ impl TestNetwork {
             listen: at(bus_port(announced + id)),
             upstream: at(bus_port(first + id)),
         };
-        let network = proxy::Network::start((0..nodes).map(port_forward).collect(), CallerId::Handshake)?;
+        // The proxy cannot read an encrypted handshake. It then only forwards, and injects no faults.
+        let callers = if command.tls { CallerId::Address } else { CallerId::Handshake };
+        let network = proxy::Network::start((0..nodes).map(port_forward).collect(), callers)?;
         Ok((Self::Proxy { network, announced }, NetworkInfo { reason, ..NetworkInfo::proxy() }))
     }
 
-    /// Configures the nodes of a plan to connect through this network.
+    /// Configures the nodes of a plan to connect through this network, and gives each node its place.
     pub(crate) fn configure(&self, plan: &mut ClusterSpec) {
         match self {
-            Self::Proxy { announced, .. } => plan.announced = Some(*announced),
+            Self::Proxy { announced, .. } => {
+                plan.announced = Some(*announced);
+                plan.places =
+                    vec![NodeHost { host: "127.0.0.1".into(), wrapper: Vec::new() }; plan.nodes.into()];
+            }
             Self::Namespaces(namespaces) => {
                 plan.places = namespaces.places();
                 // The clients do not connect through loopback, and there is no password.

@@ -297,6 +297,7 @@ impl TortureRun<'_> {
             command.regions == 2 || command.faults.is_empty(),
             "--faults is not available with more than 2 regions"
         );
+        self.print_progress("without the workloads jobs, json, filters and search: they need --regions 1")?;
         let mut report =
             match if command.regions == 2 { self.test_regions() } else { self.test_active_regions() } {
                 Ok(report) => report,

@@ -10,8 +10,10 @@ use serde::Serialize;
 use crate::faults::FaultRecord;
 use crate::history::Event;
 use crate::selection::NOT_ASKED_FOR;
+use crate::upgrade;
 use crate::verdict::Findings;
 use crate::watcher::Observations;
+use crate::workloads::WorkloadVerdict;
 
 /// A gap between two acknowledged writes counts as a pause if it is longer than this.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(100);
@@ -35,12 +37,17 @@ pub(crate) struct Report {
     pub(crate) clients: u16,
     pub(crate) seed: u64,
     pub(crate) verdicts: Vec<Verdict>,
+    pub(crate) workloads: Vec<WorkloadVerdict>,
     pub(crate) violations: u64,
     pub(crate) operations: Operations,
     /// The kind of network between the nodes.
     pub(crate) network: &'static str,
     /// Why network namespaces were not available, if the run fell back to the proxy.
     pub(crate) network_reason: Option<String>,
+    /// Whether the clients and the cluster bus used TLS.
+    pub(crate) tls: bool,
+    /// The rolling upgrade, if there was one and it has finished.
+    pub(crate) upgrade: Option<upgrade::Summary>,
     /// The number of faults, by kind.
     pub(crate) faults: BTreeMap<&'static str, u64>,
     /// The kinds of faults that were not used, each with the reason.
@@ -312,6 +319,8 @@ impl Report {
             )?;
         }
         writeln!(out)?;
+        self.workloads.iter().try_for_each(|verdict| write!(out, "{verdict}"))?;
+        writeln!(out)?;
         let faults: Vec<String> = self.faults.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
         let count: u64 = self.faults.values().sum();
         writeln!(out, "{count} faults: {}", faults.join(", "))?;
@@ -320,6 +329,10 @@ impl Report {
         for (kind, reason) in self.faults_left_out.iter().filter(|(_, reason)| *reason != NOT_ASKED_FOR) {
             writeln!(out, "    left out: {kind} ({reason})")?;
         }
+        if self.tls {
+            writeln!(out, "the clients and the cluster bus used TLS")?;
+        }
+        self.upgrade.iter().try_for_each(|upgrade| writeln!(out, "{upgrade}"))?;
         writeln!(
             out,
             "{} operations: {} acknowledged, {} refused (not applied), {} unknown",

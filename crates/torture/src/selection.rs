@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 
 use crate::disks::Disks;
@@ -51,6 +51,21 @@ impl Selection {
             bail!("--ignore-fsync needs the fault power-loss: {reason}");
         }
         Ok(selection)
+    }
+
+    /// Leaves out the faults of the network. Fails if one was explicitly requested.
+    pub(crate) fn leave_out_network_faults(
+        &mut self,
+        command: &cli::Torture,
+        reason: &str,
+    ) -> anyhow::Result<()> {
+        let is_of_network =
+            |kind: &mut FaultKind| matches!(kind, FaultKind::Partition | FaultKind::OneWay | FaultKind::Slow);
+        for kind in self.kinds.extract_if(.., is_of_network) {
+            ensure!(!command.faults.contains(&kind), "--faults {}: {reason}", kind.name());
+            self.left_out.insert(kind.name(), reason.to_owned());
+        }
+        Ok(())
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use quorate_client::login::Login;
 use quorate_client::{Client, admin};
 use quorate_local::LocalCluster;
 use quorate_resp::Value;
@@ -214,28 +215,28 @@ impl ErrorCodes {
 }
 
 /// How clients find a server.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) enum Route {
-    /// Any of these nodes, by ID and address.
-    Nodes(Vec<(u64, String)>),
+    /// Any of these nodes, by ID and address. The login determines whether clients use TLS.
+    Nodes(Vec<(u64, String)>, Login),
     /// The primary that one of these Sentinels reports.
     Sentinels(Vec<String>),
 }
 
 impl Route {
     pub(crate) fn nodes(nodes: Vec<(u64, String)>) -> Self {
-        Self::Nodes(nodes)
+        Self::Nodes(nodes, Login::default())
     }
 
     /// Whether the system guarantees session consistency for READONLY reads on followers.
     pub(crate) fn reads_followers(&self) -> bool {
-        matches!(self, Self::Nodes(_))
+        matches!(self, Self::Nodes(..))
     }
 
     /// The error codes of the system.
     pub(crate) fn error_codes(&self) -> ErrorCodes {
         match self {
-            Self::Nodes(_) => ErrorCodes::Quorate,
+            Self::Nodes(..) => ErrorCodes::Quorate,
             Self::Sentinels(_) => ErrorCodes::Redis,
         }
     }
@@ -243,9 +244,9 @@ impl Route {
     /// Connects, and returns the node ID (0 if unknown) with the connection. `None` if this attempt failed.
     pub(crate) fn connect(&self, rng: &mut fastrand::Rng, timeout: Duration) -> Option<(u64, Client)> {
         match self {
-            Self::Nodes(nodes) => {
+            Self::Nodes(nodes, login) => {
                 let (id, addr) = nodes.get(rng.usize(..nodes.len().max(1)))?;
-                Some((*id, Client::connect(addr, None, timeout).ok()?))
+                Some((*id, login.open(addr, timeout).ok()?))
             }
             Self::Sentinels(sentinels) => {
                 let addr = primary(sentinels.get(rng.usize(..sentinels.len()))?)?;

@@ -11,6 +11,7 @@ use quorate_checkers::{
 
 use crate::history::{Answer, Call, Event};
 use crate::keys::{ACCOUNTS, INITIAL};
+use crate::workloads::{self, Operation};
 
 /// The tolerated clock difference between processes on one machine, over the lifetime of a key.
 const DRIFT: Duration = Duration::from_millis(50);
@@ -27,6 +28,8 @@ pub(crate) struct FinalState {
     pub(crate) queues: BTreeMap<u64, Vec<u64>>,
     pub(crate) journal: Vec<u64>,
     pub(crate) balances: Vec<i64>,
+    /// The final reads of the workloads, with their results.
+    pub(crate) workloads: Vec<(Operation, Answer)>,
 }
 
 /// The violations in a history, and statistics about what was checked.
@@ -63,6 +66,7 @@ pub(crate) fn check_history(events: &[Event], final_state: &FinalState) -> Findi
     pipelines(events, &mut findings);
     sessions(events, &mut findings);
     values(events, final_state, &mut findings);
+    findings.violations.extend(workloads::check(events, &final_state.workloads, final_state.at));
     findings
 }
 
@@ -481,6 +485,7 @@ mod tests {
             queues: BTreeMap::from([(1, vec![9])]),
             journal: vec![5],
             balances,
+            workloads: Vec::new(),
         };
         (events.into_iter().chain([audit]).collect(), final_state)
     }
