@@ -7,7 +7,7 @@ use toml_edit::{Array, DocumentMut, Item, RawString, Value};
 
 use super::super::kind::Kind;
 use super::super::parameters::{self, Mutability, PARAMETERS, Parameter};
-use super::super::users::password_hash;
+use super::super::users::{UserLine, password_hash};
 use super::super::{Config, ConfigError};
 use super::{FileError, Files, Syntax, foreign, redis, text, words};
 
@@ -34,9 +34,29 @@ struct Edits {
     users: Option<Vec<String>>,
     /// The users of an `aclfile` that was named outside the file. The lines that it overrides are preserved.
     external_users: Option<Vec<Vec<u8>>>,
+    /// The file's own `aclfile` stays, because the external one overrides it.
+    keeps_aclfile: bool,
 }
 
 impl Edits {
+    /// Keeps the file valid without the external `aclfile`. Its own `aclfile` is then read, and must not define
+    /// a user that gets a line. If it does, lines replace it.
+    fn avoid_duplicate_users(&mut self, in_file: &Config, alone: &Config) {
+        let inline = in_file.users();
+        let mut in_aclfile = alone.users();
+        in_aclfile.retain(|user| inline.iter().all(|other| other.name != user.name));
+        let in_aclfile: Vec<String> = in_aclfile.iter().map(line_of).collect();
+
+        let Some(lines) = &self.users else { return };
+        if !lines.iter().any(|line| in_aclfile.iter().any(|other| name_in(other) == name_in(line))) {
+            return;
+        }
+        let overridden =
+            Vec::from_iter(in_aclfile.into_iter().filter(|line| self.is_external(name_in(line))));
+        self.users.get_or_insert_default().extend(overridden);
+        self.keeps_aclfile = false;
+    }
+
     fn is_external(&self, user: &str) -> bool {
         self.external_users.iter().flatten().any(|name| name == user.as_bytes())
     }
@@ -47,7 +67,7 @@ impl Edits {
             && match name {
                 redis::USER => !self.is_external(argument),
                 PASSWORD => !self.is_external("default"),
-                "aclfile" => self.external_users.is_none(),
+                "aclfile" => !self.keeps_aclfile,
                 _ => false,
             }
     }
@@ -74,8 +94,16 @@ pub fn rewrite(
     };
     let in_file = read(bytes)?;
     let users = users(&in_file, running.users, external_users.as_deref().unwrap_or_default());
-    let changed =
-        Edits { values: differing(&in_file, running.config), users, external_users: external_users.clone() };
+    let mut changed = Edits {
+        values: differing(&in_file, running.config),
+        users,
+        external_users: external_users.clone(),
+        keeps_aclfile: external_users.is_some(),
+    };
+    let alone = Config::default();
+    if changed.keeps_aclfile && alone.read_file(bytes, files).is_ok() {
+        changed.avoid_duplicate_users(&in_file, &alone);
+    }
     if changed.values.is_empty() && changed.users.is_none() {
         return Ok(None);
     }
@@ -93,6 +121,16 @@ pub fn rewrite(
     }
     let has_crlf = bytes.windows(2).any(|pair| pair == b"\r\n");
     Ok(Some(if has_crlf { new.replace('\n', "\r\n") } else { new }))
+}
+
+/// A user as it follows the word `user`.
+fn line_of(user: &UserLine) -> String {
+    let words = [&user.name].into_iter().chain(&user.rules);
+    words.map(|word| String::from_utf8_lossy(word)).collect::<Vec<_>>().join(" ")
+}
+
+fn name_in(line: &str) -> &str {
+    line.split_whitespace().next().unwrap_or_default()
 }
 
 fn differing(in_file: &Config, running: &Config) -> Vec<(&'static Parameter, String)> {
@@ -208,7 +246,7 @@ fn rewrite_toml(old: &str, changed: &Edits, _at_end: bool) -> Result<String, Fil
         }
         let old = document.get(redis::USER);
         let listed = old.and_then(Item::as_array).into_iter().flatten().filter_map(Value::as_str);
-        let is_kept = |line: &&str| changed.is_external(line.split_whitespace().next().unwrap_or_default());
+        let is_kept = |line: &&str| changed.is_external(name_in(line));
         let kept = listed.chain(old.and_then(Item::as_str)).filter(is_kept).map(str::to_owned);
         let users: Vec<String> = kept.chain(users.iter().cloned()).collect();
         match users.is_empty() {
@@ -299,26 +337,49 @@ mod tests {
         );
     }
 
+    /// Every file has this text.
+    struct Included(&'static str);
+
+    impl Files for Included {
+        fn glob(&self, dir: &Path, pattern: &str) -> Result<Vec<PathBuf>, String> {
+            NoFiles.glob(dir, pattern)
+        }
+
+        fn canonical(&self, path: &Path) -> Option<PathBuf> {
+            Some(path.to_owned())
+        }
+
+        fn read(&self, _: &Path) -> Result<Vec<u8>, String> {
+            Ok(self.0.into())
+        }
+    }
+
+    #[test]
+    fn a_file_stays_valid_without_the_aclfile_that_overrides_its_own() {
+        let config = Config::default();
+        config.read_aclfile(Path::new("external"), &Included("user default on >new +@all")).unwrap();
+        let mut users = Acl::default();
+        users.set(b"app", &[b"on", b"nopass", b"+set"], false).unwrap();
+        let running = RunningConfig { config: &config, users: &users };
+
+        let own = Included("user default on >old +@all\nuser app on nopass +get");
+        let new = rewrite(b"aclfile own\n", &own, &running).unwrap().unwrap();
+        assert_eq!(rewrite(new.as_bytes(), &own, &running).unwrap(), None);
+
+        let alone = Config::default();
+        alone.read_file(new.as_bytes(), &own).unwrap();
+        let lines = Vec::from_iter(alone.users().iter().map(line_of));
+        assert!(lines[0].starts_with("app ") && lines[0].ends_with("+set"), "{lines:?}");
+        assert_eq!(lines[1..], [format!("default on #{} +@all", password_hash(b"old"))]);
+    }
+
     #[test]
     fn what_is_included_later_does_not_win() {
-        struct Included;
-        impl Files for Included {
-            fn glob(&self, dir: &Path, pattern: &str) -> Result<Vec<PathBuf>, String> {
-                NoFiles.glob(dir, pattern)
-            }
-
-            fn canonical(&self, path: &Path) -> Option<PathBuf> {
-                Some(path.to_owned())
-            }
-
-            fn read(&self, _: &Path) -> Result<Vec<u8>, String> {
-                Ok(b"maxclients 5".to_vec())
-            }
-        }
         let config = Config::default();
         config.set("maxclients", "60").unwrap();
         let running = RunningConfig { config: &config, users: &Acl::default() };
-        let new = rewrite(b"maxclients 7\ninclude other\n", &Included, &running).unwrap().unwrap();
+        let new =
+            rewrite(b"maxclients 7\ninclude other\n", &Included("maxclients 5"), &running).unwrap().unwrap();
         assert_eq!(new, "include other\n# Generated by CONFIG REWRITE\nmaxclients 60\n");
     }
 
