@@ -108,6 +108,18 @@ def test_failover_to_a_node_that_cannot_lead_is_refused(cluster):
     assert cluster.leader() is leader
 
 
+@pytest.mark.slow_elections
+def test_failover_passes_over_a_voter_that_has_just_failed(cluster):
+    leader = cluster.leader()
+    # In an idle cluster the logs are equally long, and the highest ID would win.
+    alive, dead = sorted(cluster.others(leader), key=lambda node: node.number)
+    dead.kill()
+    with pytest.raises(ErrorReply, match=f"node {dead.number} does not respond"):
+        leader.call("QUORATE", "FAILOVER", "TO", dead.number)
+    leader.call("QUORATE", "FAILOVER")
+    assert cluster.leader() is alive
+
+
 def test_sigterm_of_the_leader_hands_over(cluster, figures, long):
     pauses = []
     with Load(cluster.nodes) as load:

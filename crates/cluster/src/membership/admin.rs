@@ -1,6 +1,8 @@
 //! Executes administrative requests on the leader: promotions, removals, leadership transfers and new
 //! addresses (R19).
 
+use std::cmp::Reverse;
+
 use quorate_replica::{Admin, Member, NOT_LEADING, NodeId, Outcome, RaftView, Role};
 
 use super::{Inner, has_data_in_each_majority};
@@ -216,15 +218,20 @@ impl Inner {
             return Outcome::Done(format!("node {me} leads already"));
         }
 
-        let Some(to) = to.or(self.best_successor(&view)) else {
-            return Outcome::Failed("there is no other voter".to_owned());
+        let candidates = match to {
+            Some(to) if view.is_witness(to) => {
+                return Outcome::Failed(format!("node {to} is a witness, which does not lead"));
+            }
+            Some(to) if !view.voters.contains(&to) => {
+                return Outcome::Failed(format!("node {to} does not vote: QUORATE NODE LIST shows who does"));
+            }
+            Some(to) => vec![to],
+            None => self.successors(&view),
         };
-        if view.is_witness(to) {
-            return Outcome::Failed(format!("node {to} is a witness, which does not lead"));
-        }
-        if !view.voters.contains(&to) {
-            return Outcome::Failed(format!("node {to} does not vote: QUORATE NODE LIST shows who does"));
-        }
+        let to = match self.first_responding(&view, &candidates).await {
+            Ok(to) => to,
+            Err(why) => return Outcome::Failed(why),
+        };
 
         match self.consensus().transfer_leadership(to).await {
             Ok(()) => Outcome::Done(format!("node {to} leads now")),
@@ -232,19 +239,45 @@ impl Inner {
         }
     }
 
-    /// The other voter with data that should lead next: a preferred one that responds, and else the one with
-    /// the longest log.
-    fn best_successor(&self, view: &RaftView) -> Option<NodeId> {
+    /// The first of the candidates that responds. A transfer pauses the writes until its target leads, and a
+    /// node that has just failed still has the longest log.
+    async fn first_responding(&self, view: &RaftView, candidates: &[NodeId]) -> Result<NodeId, String> {
+        /// A second attempt excuses a node that was busy.
+        const ATTEMPTS: usize = 2;
+
+        let best = *candidates.first().ok_or("there is no other voter")?;
+        // A leader without a vote accepts no writes, so a probe would only prolong their pause.
+        if !view.voters.contains(&self.consensus().identity().node_id()) {
+            return Ok(best);
+        }
+
+        for id in candidates.repeat(ATTEMPTS) {
+            if self.consensus().probe(id).await.is_ok() {
+                return Ok(id);
+            }
+        }
+        Err(match candidates {
+            [_] => format!("node {best} does not respond; this node remains the leader if it can"),
+            _ => "no other voter responds".to_owned(),
+        })
+    }
+
+    /// The other voters with data, best first: those that have responded recently, of those the preferred
+    /// ones, and then by the length of their logs.
+    fn successors(&self, view: &RaftView) -> Vec<NodeId> {
         let me = self.consensus().identity().node_id();
         let preferred = self.prefs().leaders(view);
         let has_preference = preferred.len() < view.voters.len();
         let (_, election_timeout_max) = self.consensus().timing().election;
-        let is_preferred = |id: &NodeId| {
-            has_preference && preferred.contains(id) && self.consensus().has_heard(*id, election_timeout_max)
+        let rank = |id: &NodeId| {
+            let has_responded = self.consensus().has_heard(*id, election_timeout_max);
+            (has_responded, has_preference && preferred.contains(id), view.matched.get(id).copied(), *id)
         };
 
-        let others = view.voters.iter().copied().filter(|id| *id != me && !view.is_witness(*id));
-        others.max_by_key(|id| (is_preferred(id), view.matched.get(id).copied()))
+        let mut others = view.voters.clone();
+        others.retain(|id| *id != me && !view.is_witness(*id));
+        others.sort_by_cached_key(|id| Reverse(rank(id)));
+        others
     }
 
     /// Stores the addresses, role, zone and region with which a member has started.
