@@ -48,7 +48,8 @@ pub fn redacted_args<'a>(command: &Command, args: &[&'a [u8]], is_secret: IsSecr
     shown
 }
 
-/// Whether a text has a URL with `USER:PASSWORD@`, or with a query parameter whose name suggests a secret.
+/// Whether a text has a URL with `USER:PASSWORD@` or `TOKEN@`, or with a query parameter whose name suggests
+/// a secret.
 fn has_url_with_secret(text: &[u8]) -> bool {
     const SECRET_NAMES: [&str; 6] = ["pass", "pwd", "secret", "token", "key", "sig"];
     let is_secret = |parameter: &str| {
@@ -56,9 +57,11 @@ fn has_url_with_secret(text: &[u8]) -> bool {
         name.is_some_and(|name| SECRET_NAMES.iter().any(|secret| name.contains(secret)))
     };
     let has_login = |url: &str| url.split('/').next().is_some_and(|first| first.contains(':'));
+    let has_token = |url: &str| url.split(['/', '?', ' ']).next().is_some_and(|first| first.contains('@'));
     let text = String::from_utf8_lossy(text);
     let mut urls = text.split_whitespace().filter(|word| word.contains("://"));
     text.rsplit_once('@').is_some_and(|(before, _)| before.split("://").skip(1).any(has_login))
+        || text.split("://").skip(1).any(has_token)
         || urls.any(|url| url.split(['?', '&']).skip(1).any(is_secret))
 }
 
@@ -214,7 +217,9 @@ mod tests {
             ("o: read=http://host/a?url=https://other/b&api_key=pw timeout=1", true),
             ("s3://key:a://b@bucket", true),
             ("s3://bucket/a:b@c", false),
-            ("redis://user@host:6379", false),
+            ("redis://password@host:6379", true),
+            ("o: read=http://host/a write=http://token@host/b", true),
+            ("o: read=http://host/a@b?to=c@d", false),
             ("o: read=http://host/a?id={key} keys=a", false),
             ("host:6379@16379", false),
         ] {
