@@ -158,6 +158,9 @@ pub struct Behaviour {
     /// A Lua number becomes the shortest command argument that has its value, and a whole number in the field
     /// `double` of a result is a double. When off, 0.1 has 17 digits, and such a result is an empty array.
     pub converts_numbers_as_redis: bool,
+    /// `table.foreach`, `cjson`, `cmsgpack` and results refuse a table that has or has had a key that is hashed
+    /// by its address, as `pairs` does.
+    pub checks_table_order: bool,
 }
 
 impl Behaviour {
@@ -225,6 +228,7 @@ impl Behaviour {
             skips_unaffected_state: level >= 9,
             answers_remote_calls: level >= 9,
             converts_numbers_as_redis: level >= 9,
+            checks_table_order: level >= 9,
         }
     }
 }

@@ -77,6 +77,11 @@ fn no_address_shows_anywhere() {
         "local follow, t = pairs({}), { [{}] = 1 } for k in follow, t do end",
         "local t, k = { a = 1 }, {} t[k] = 1 t[k] = nil for k in pairs(t) do end",
         "return next({ [type] = 1 })",
+        "table.foreach({ [{}] = 1 }, function() end)",
+        "local t = { a = 1 } table.foreach(t, function() t[{}] = 1 end)",
+        "local t, k = { a = 1 }, {} t[k] = 1 t[k] = nil return cjson.encode(t)",
+        "local t, k = { a = 1 }, {} t[k] = 1 t[k] = nil return cmsgpack.pack(t)",
+        "local t, k = { a = 1 }, {} t[k] = 1 t[k] = nil return { map = t }",
     ] {
         assert!(eval(&mut r, code).contains("is not the same on every node"), "{code}");
     }

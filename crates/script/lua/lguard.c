@@ -92,7 +92,24 @@ LUA_API void lua_work (lua_State *L, size_t n) {
 
 
 LUA_API int lua_byaddress (lua_State *L, int idx) {
-  return (table_at(L, idx)->marks & MARK_ADDRESSES) != 0;
+  return lua_hadaddresses(table_at(L, idx));
+}
+
+
+LUA_API int lua_hadaddresses (const void *t) {
+  return (((const Table *)t)->marks & MARK_ADDRESSES) != 0;
+}
+
+
+LUA_API void lua_guardorder (lua_State *L) {
+  G(L)->guarded = GUARDED_ORDER;
+}
+
+
+LUA_API void lua_checkorder (lua_State *L, int idx) {
+  if (G(L)->guarded == GUARDED_ORDER && lua_byaddress(L, idx))
+    luaL_error(L, "the order of a table with tables or functions as keys "
+                  "is not the same on every node");
 }
 
 

@@ -31,6 +31,15 @@ LUA_API void lua_work (lua_State *L, size_t n);
 /* whether the order of a table follows from addresses */
 LUA_API int lua_byaddress (lua_State *L, int idx);
 
+/* the same for a table as from lua_topointer */
+LUA_API int lua_hadaddresses (const void *t);
+
+/* switches lua_checkorder on; the guard must be on */
+LUA_API void lua_guardorder (lua_State *L);
+
+/* raises an error if the order of a table follows from addresses */
+LUA_API void lua_checkorder (lua_State *L, int idx);
+
 /* instructions until the next hook: `to' goes on where `from' is */
 LUA_API void lua_movecount (lua_State *from, lua_State *to);
 
@@ -55,6 +64,8 @@ LUA_API void lua_pushclosure (lua_State *L, const void *f);
 */
 
 #ifdef lobject_h
+
+#define GUARDED_ORDER	2	/* the value of `guarded' after lua_guardorder */
 
 #define MARK_READONLY	1	/* it cannot be changed */
 #define MARK_SETTLED	2	/* a change is noted */

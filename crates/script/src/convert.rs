@@ -1,10 +1,12 @@
 //! Conversion of replies to Lua values, and checks on the keys of Lua tables.
 
 use mlua::{Error, Lua, Table, Value};
+use quorate_data::level::Behaviour;
 use quorate_data::number::parse_i64;
 use quorate_resp::{Value as Resp, ValueDecoder, ValueError, ValueLimits};
 
 use crate::budget::SharedState;
+use crate::fast_path::has_had_address_keys;
 
 /// Creates an error table, as `redis.pcall` and `redis.error_reply` return it.
 pub(super) fn error_table(lua: &Lua, text: &str) -> mlua::Result<Table> {
@@ -156,14 +158,22 @@ fn sequence(lua: &Lua, items: &[Resp], resp3: bool) -> mlua::Result<Table> {
 /// Counts the keys of a table, and checks that every node iterates over them in the same order.
 ///
 /// # Errors
-/// If a key is hashed by its address: a table, function, thread or userdata.
-pub fn ordered_len(table: &Table) -> mlua::Result<usize> {
+/// If a key is hashed by its address: a table, function, thread or userdata. From cluster version 9 on, also
+/// if the table once had such a key.
+pub fn ordered_len(table: &Table, level: &Behaviour) -> mlua::Result<usize> {
+    let unordered = || {
+        let text = "the order of a table with tables or functions as keys is not the same on every node";
+        Error::RuntimeError(text.to_owned())
+    };
+    if level.checks_table_order && has_had_address_keys(table) {
+        return Err(unordered());
+    }
+
     let mut len = 0;
     // Converting the value to a bool avoids inspecting it.
     table.for_each(|key: Value, _: bool| {
         if matches!(key, Value::Table(_) | Value::Function(_) | Value::Thread(_) | Value::UserData(_)) {
-            let text = "the order of a table with tables or functions as keys is not the same on every node";
-            return Err(Error::RuntimeError(text.to_owned()));
+            return Err(unordered());
         }
         len += 1;
         Ok(())

@@ -46,6 +46,8 @@ unsafe extern "C" {
     fn lua_forgetoverflow(state: *mut lua_State);
     fn lua_metweak(state: *mut lua_State) -> c_int;
     fn lua_hashashpart(table: *const c_void) -> c_int;
+    fn lua_hadaddresses(table: *const c_void) -> c_int;
+    fn lua_guardorder(state: *mut lua_State);
 }
 
 /// A command that a fast path has executed, and that the general function must complete.
@@ -61,6 +63,18 @@ pub(super) enum Unfinished {
 pub fn is_array(table: &Table) -> bool {
     // SAFETY: the pointer is that of a table, which `table` keeps alive.
     unsafe { lua_hashashpart(table.to_pointer()) == 0 }
+}
+
+/// Whether a table has or has had a key that is hashed by its address. Such a key displaces the others.
+pub(super) fn has_had_address_keys(table: &Table) -> bool {
+    // SAFETY: the pointer is that of a table, which `table` keeps alive.
+    unsafe { lua_hadaddresses(table.to_pointer()) != 0 }
+}
+
+/// Makes `table.foreach` refuse a table whose order depends on addresses.
+pub(super) fn guard_table_order(lua: &Lua) -> mlua::Result<()> {
+    // SAFETY: the C function only sets a field of the global state.
+    unsafe { lua.exec_raw((), |state| lua_guardorder(state)) }
 }
 
 /// Whether the last garbage collection of the current run has met a weak table.

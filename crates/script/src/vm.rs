@@ -313,6 +313,9 @@ impl Vm {
         };
         let prelude = lua.load(prelude).set_name("=prelude").into_function()?;
         let parts: Table = prelude.call(native)?;
+        if level.checks_table_order {
+            super::fast_path::guard_table_order(&lua)?;
+        }
         lua.set_globals(parts.get("globals")?)?;
         let mut vm = Self {
             main_thread: shared.mirrors_dedicated().then(|| MainThread::of(&lua, &shared)).transpose()?,

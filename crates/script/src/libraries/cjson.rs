@@ -212,7 +212,7 @@ impl Encoder<'_> {
     }
 
     fn object(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
-        let len = ordered_len(table)?;
+        let len = ordered_len(table, self.shared.level)?;
         self.shared.charge(len as u64)?;
         self.out.push(b'{');
         let mut is_first = true;

@@ -144,7 +144,7 @@ fn put_map(
     depth: usize,
     shared: &SharedState,
 ) -> mlua::Result<()> {
-    let len = ordered_len(table)?;
+    let len = ordered_len(table, shared.level)?;
     shared.charge(len as u64)?;
     put_head(out, len, 0x80, 15, [0xde, 0xdf]);
     table.for_each(|key: Value, value: Value| {

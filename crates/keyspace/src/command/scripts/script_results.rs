@@ -25,6 +25,7 @@ pub(crate) fn to_reply(
         ScriptValue::Text(text) => reply.bulk(text),
         ScriptValue::Lua(value) => Writer {
             resp3,
+            level,
             stops_at_limit: level.measures_contents,
             skips_markers_of_arrays: level.charges_commands,
             has_whole_doubles: level.converts_numbers_as_redis,
@@ -37,6 +38,7 @@ pub(crate) fn to_reply(
 
 struct Writer<'a, 'b> {
     resp3: bool,
+    level: &'a Behaviour,
     /// Tables can contain each other many times, so a small result can have any number of elements.
     stops_at_limit: bool,
     /// Looking for a marker allocates, and that can fail. The released cluster versions keep that failure.
@@ -117,7 +119,7 @@ impl Writer<'_, '_> {
 
     /// Writes a map, or its keys as a set.
     fn put_pairs(&mut self, table: &Table, is_map: bool, depth: usize) -> mlua::Result<()> {
-        let len = ordered_len(table)?;
+        let len = ordered_len(table, self.level)?;
         if is_map {
             self.reply.map(len);
         } else {
