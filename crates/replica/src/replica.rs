@@ -419,9 +419,7 @@ impl Replica {
     /// Puts subscriber counts into the entry, for a command that may publish. That command must be the very
     /// next write. Each item is a subscription kind, a name and a count.
     pub fn announce_subscriber_counts(&self, all: &[[Vec<u8>; 3]]) {
-        let words = all.iter().flatten().map(Vec::as_slice);
-        let line: Vec<&[u8]> = std::iter::once(&b"\0listeners"[..]).chain(words).collect();
-        self.shared.inner.borrow_mut().outbox.announce(&line);
+        self.shared.inner.borrow_mut().outbox.announce(crate::write::announcement::Announcement::of(all));
     }
 
     /// Adds a write to the open batch. The client gets its reply when the write is applied or fails.

@@ -6,6 +6,7 @@
 //! | `transaction` | the commands between MULTI and EXEC |
 //! | `failure` | the errors of commands that were not executed |
 //! | `adaptive_batching` | delays a batch briefly for returning clients |
+//! | `announcement` | the subscriber counts for a command that may publish |
 //! | `command_buffer` | the in-memory encoding of queued commands |
 //! | `encoded_commands` | runs of commands that are added to the outbox at once |
 //! | `parked` | commands that hit a transaction's lock or need another shard |
@@ -15,6 +16,7 @@
 //! | `maxmemory` | on the leader: eviction |
 
 pub(crate) mod adaptive_batching;
+pub(crate) mod announcement;
 pub(crate) mod blocked_clients;
 pub(crate) mod command_buffer;
 pub(crate) mod encoded_commands;

@@ -23,10 +23,10 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use quorate_env::Instant;
 use quorate_inject::{Bug, inject, is_injected};
-use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::{self, BatchBuilder, Header};
 use quorate_keyspace::{BlockedId, GatewayCursor, MemoryStamp};
 
+use super::announcement::Announcement;
 use super::blocked_clients::DiscardingClient;
 use super::command_buffer::{self, CopyPacer};
 use super::encoded_commands::EncodedCommands;
@@ -64,10 +64,6 @@ pub(crate) enum Item {
     Blocked,
 }
 
-/// An internal command for the next command of its entry, as a payload with one element. It is resubmitted
-/// with that command, and stays in effect until the next announcement or the end of the entry.
-pub(crate) struct Announcement(Vec<u8>);
-
 /// The commands of one entry, and the clients that wait for them.
 pub(crate) struct Batch {
     entry: BatchBuilder,
@@ -82,6 +78,8 @@ pub(crate) struct Batch {
     resent: BTreeMap<u64, Instant>,
     /// The announcements, by the number of the element that each applies to.
     pub(crate) announcements: BTreeMap<usize, Announcement>,
+    /// The number of the element whose announcement is still in effect.
+    announced: Option<usize>,
     /// This batch's share of [`Outbox::bytes`].
     charged: usize,
     /// The bytes as last sent, including the term.
@@ -106,6 +104,7 @@ impl Batch {
             since: Instant::now(),
             resent: BTreeMap::new(),
             announcements: BTreeMap::new(),
+            announced: None,
             charged: 0,
             wire: None,
             seq: 0,
@@ -165,12 +164,16 @@ impl Batch {
         let payload = self.wire.unwrap_or_else(|| self.entry.finish_alone().into());
         let mut elements = batch::elements(&payload);
         let mut reads = &self.reads[..];
+        let mut announcement = None;
 
         for item in self.items {
             match item {
                 Item::Write(client, locals) => {
                     let element = elements.next().expect("each write has an element");
-                    pipelines.write(client, &element, locals);
+                    match Announcement::parse(&element) {
+                        Some(found) => announcement = Some(found),
+                        None => pipelines.announced_write(client, &element, locals, announcement.take()),
+                    }
                 }
                 Item::Read(client) => {
                     let (db, args, rest) = command_buffer::take(reads);
@@ -398,8 +401,9 @@ impl Outbox {
         for item in items {
             match item {
                 ParkedItem::Write(payload, locals, announcement) => {
-                    if let Some(announcement) = announcement {
-                        self.announce_again(announcement);
+                    match announcement {
+                        Some(announcement) => self.put_announcement(announcement),
+                        None => self.end_announcement(),
                     }
                     put_again(&mut self.open.entry, &payload, follows);
                     follows = true;
@@ -425,6 +429,7 @@ impl Outbox {
     /// Adds a command. Fails if the outbox is full or the command is too large.
     pub(crate) fn write(&mut self, client: Rc<dyn Client>, db: usize, args: &[&[u8]]) -> Result<(), Failure> {
         self.reserve(bytes_of(args))?;
+        self.end_announcement();
 
         let at = self.open.entry.len();
         self.open.entry.command_by(client.user(), db, args);
@@ -455,6 +460,7 @@ impl Outbox {
         }
         self.begin();
         self.charge(bytes);
+        self.end_announcement();
 
         let at = self.open.entry.len();
         self.open.entry.append(writes);
@@ -471,29 +477,45 @@ impl Outbox {
         true
     }
 
-    /// Adds an internal command that applies to the next command and shares its entry. If the outbox is full,
-    /// that next command fails too.
-    pub(crate) fn announce(&mut self, args: &[&[u8]]) {
-        if self.reserve(bytes_of(args)).is_err() {
-            return;
-        }
-        self.open.entry.command_by(NODE_USER, 0, args);
-        self.open.items.push_back(Item::Write(Rc::new(DiscardingClient), Vec::new()));
-
-        // A copy is kept in case the next command is parked. With one log, no command is parked.
-        if self.is_sharded {
-            let mut alone = BatchBuilder::new();
-            alone.command_by(NODE_USER, 0, args);
-            self.open.announcements.insert(self.open.entry.commands(), Announcement(alone.finish_alone()));
+    /// Adds the announcement of the next command, which shares its entry. If the outbox is full, that command
+    /// fails too.
+    pub(crate) fn announce(&mut self, announcement: Announcement) {
+        if self.check_capacity(announcement.0.len()).is_ok() {
+            self.begin();
+            self.put_announcement(announcement);
         }
     }
 
-    /// Adds the announcement of a resubmitted command.
-    fn announce_again(&mut self, announcement: Announcement) {
-        self.charge(announcement.0.len());
-        put_again(&mut self.open.entry, &announcement.0, false);
+    fn put_announcement(&mut self, announcement: Announcement) {
+        self.put_internal(&announcement.0);
+        let next = self.open.entry.commands();
+        self.open.announced = Some(next);
+
+        // It is kept in case its command is parked. With one log, no command is parked.
+        if self.is_sharded {
+            self.open.announcements.insert(next, announcement);
+        }
+    }
+
+    /// Keeps the next command from using the subscriber counts of an earlier one.
+    #[inline]
+    fn end_announcement(&mut self) {
+        if self.open.announced.is_some_and(|element| element != self.open.entry.commands()) {
+            self.announce_nobody();
+        }
+    }
+
+    #[cold]
+    fn announce_nobody(&mut self) {
+        self.put_internal(&Announcement::nobody().0);
+        self.open.announced = None;
+    }
+
+    /// Adds a payload with one element, whose reply no client gets.
+    fn put_internal(&mut self, payload: &[u8]) {
+        self.charge(payload.len());
+        put_again(&mut self.open.entry, payload, false);
         self.open.items.push_back(Item::Write(Rc::new(DiscardingClient), Vec::new()));
-        self.open.announcements.insert(self.open.entry.commands(), announcement);
     }
 
     /// Reserves capacity for a large command that gets its own batch. Returns the bytes charged.
@@ -533,6 +555,7 @@ impl Outbox {
         transaction: Transaction,
     ) -> Result<(), Failure> {
         self.reserve(transaction.bytes())?;
+        self.end_announcement();
 
         let at = self.open.entry.len();
         let put = transaction.put(&mut self.open.entry, client.user(), CopyPacer::at_once());
@@ -900,5 +923,24 @@ mod tests {
         let payload = outbox.open.entry.finish_alone();
         let follows: Vec<_> = batch::elements(&payload).map(|element| element.follows()).collect();
         assert_eq!(follows, [false, true, false, true]);
+    }
+
+    #[test]
+    fn subscriber_counts_apply_only_to_their_command_also_after_a_resubmission() {
+        let _clock = clock::install(Simulated { boot_ns: 0, wall_ms: 0 });
+        let mut outbox = Outbox::new(1, 1, 1 << 20);
+        outbox.announce(Announcement::of(&[["c", "news", "3"].map(Vec::from)]));
+        for script in [&b"first"[..], b"second"] {
+            outbox.write(Rc::new(DiscardingClient), 0, &[b"EVALSHA", script]).expect("there is room");
+        }
+        // The second log makes the outbox submit its commands again.
+        outbox.set_sharded();
+
+        assert_eq!(Vec::from_iter(outbox.open.announcements.keys().copied())[0], 1);
+        let payload = outbox.open.entry.finish_alone();
+        let last_words: Vec<Vec<u8>> = batch::elements(&payload)
+            .flat_map(|element| element.lines().map(|line| line[line.len() - 1].to_vec()).collect::<Vec<_>>())
+            .collect();
+        assert_eq!(last_words, ["3", "first", "0", "second"].map(Vec::from));
     }
 }

@@ -10,8 +10,8 @@ use quorate_env::Instant;
 use quorate_keyspace::batch::{BatchBuilder, only_element};
 use quorate_keyspace::{Element, Keyspace};
 
+use super::announcement::Announcement;
 use super::blocked_clients::DiscardingClient;
-use super::outbox::Announcement;
 use super::transaction::LocalStep;
 use crate::client::{Client, OrderedCallback};
 
@@ -118,8 +118,18 @@ impl PipelinesByClient {
     }
 
     pub(crate) fn write(&mut self, client: Rc<dyn Client>, element: &Element<'_>, locals: Vec<LocalStep>) {
+        self.announced_write(client, element, locals, None);
+    }
+
+    pub(crate) fn announced_write(
+        &mut self,
+        client: Rc<dyn Client>,
+        element: &Element<'_>,
+        locals: Vec<LocalStep>,
+        announcement: Option<Announcement>,
+    ) {
         let run = self.of(client.id());
-        run.items.push(ParkedItem::Write(payload_of(element), locals, None));
+        run.items.push(ParkedItem::Write(payload_of(element), locals, announcement));
         run.client = client;
     }
 
