@@ -209,10 +209,17 @@ impl ReadQueue {
 
     /// Issues an empty read if none has completed within `every`, so that an idle node knows whether it could
     /// serve reads.
+    ///
+    /// Reads that wait for an entry request nothing. If the quorum is lost meanwhile, only a request behind
+    /// them can show that.
     pub(crate) fn probe_if_idle(&mut self, every: Duration) {
-        if self.batches.is_empty() && self.freshness.age().is_none_or(|age| age >= every) {
+        let waits_for_entry = |batch: &ReadBatch| {
+            matches!(batch.state, State::Ready { .. } | State::After(_))
+                && batch.asked.is_some_and(|asked| asked.elapsed() >= every)
+        };
+        if self.batches.iter().all(waits_for_entry) && self.freshness.age().is_none_or(|age| age >= every) {
             self.local(0, Box::new(|_, _| ()));
-            self.batches[0].is_probe = true;
+            self.batches.back_mut().expect("just made").is_probe = true;
         }
     }
 
@@ -458,6 +465,20 @@ mod tests {
         let (batch, now_ms) = reads.take_ready(5).expect("it was put back");
         assert_eq!((batch.lines.len(), now_ms), (10, 7));
         assert!(!reads.has_ready(5), "the next batch needs entry 6");
+    }
+
+    #[test]
+    fn a_read_that_waits_for_an_entry_does_not_hide_a_lost_quorum() {
+        let mut reads = ReadQueue::default();
+        reads.local(1, Box::new(|_, _| ()));
+        answered(&mut reads, 5);
+        assert_eq!(reads.freshness.unconfirmed_since(), None);
+
+        reads.probe_if_idle(Duration::ZERO);
+        assert!(reads.start_request(4).is_some());
+        assert!(reads.freshness.unconfirmed_since().is_some());
+        reads.probe_if_idle(Duration::ZERO);
+        assert_eq!(reads.batches.len(), 2, "one unanswered request is enough");
     }
 
     #[test]
