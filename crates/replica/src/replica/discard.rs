@@ -170,6 +170,13 @@ impl Replica {
         let ids =
             Vec::from_iter(places.iter().map(|place| RequestId::new(shard, index, *place, seed).to_string()));
         let ids = ids.join(", ");
+        if self.is_non_hosting() {
+            let name = self.name_of(index);
+            return Err(io::Error::other(format!(
+                "this node cannot discard a request of {name}, because its clients have seen a later state. \
+                 Start it again"
+            )));
+        }
 
         discards.store_promise(Some(Promise { index, seed, is_agreed: true }))?;
 

@@ -234,6 +234,11 @@ impl Replica {
             let mut later = entries.split_off(position);
             let held = later.pop_front().expect("the position is that of an entry");
             Box::pin(self.apply_entries(entries)).await?;
+            if self.is_non_hosting() {
+                // While the members hold, no client has seen this entry, so the copy has caught up.
+                let _lock = self.lock_keyspace().await;
+                self.host_if_caught_up()?;
+            }
             let unchanged = Box::pin(self.hold_before(held)).await?;
             Box::pin(self.apply_entries(unchanged.into_iter().collect())).await?;
             entries = later;
@@ -248,7 +253,8 @@ impl Replica {
             return None;
         }
 
-        let applies_data = !self.is_non_hosting() && !self.shared.inner.borrow().is_witness;
+        let inner = self.shared.inner.borrow();
+        let applies_data = !inner.is_witness && inner.non_hosting.as_ref().is_none_or(|it| it.has_copy());
         if !applies_data {
             return None;
         }

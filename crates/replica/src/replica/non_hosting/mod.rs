@@ -73,6 +73,13 @@ pub(super) struct NonHosting {
     catch_up: CatchUp,
 }
 
+impl NonHosting {
+    /// Whether the node has received a copy, and catches up on it.
+    pub(super) fn has_copy(&self) -> bool {
+        !self.own.is_metadata_only()
+    }
+}
+
 impl Drop for NonHosting {
     fn drop(&mut self) {
         self.subscription.abort();
@@ -166,7 +173,7 @@ impl Replica {
         };
 
         match entry.payload {
-            CommittedPayload::Batch(bytes) if !non_hosting.own.is_metadata_only() => {
+            CommittedPayload::Batch(bytes) if non_hosting.has_copy() => {
                 super::apply::header_of(entry.index, &bytes, identity.max_level())?;
                 growth.add(entry.index, bytes.len() as u64);
                 non_hosting.own.apply(entry.index, entry.term, &bytes, &mut NoHost);
@@ -181,7 +188,7 @@ impl Replica {
             }
         }
 
-        let has_data = !non_hosting.own.is_metadata_only();
+        let has_data = non_hosting.has_copy();
         // Backups identify a position by its digest where no batch precedes it, as after a recovery.
         if has_data {
             self.consensus().digests.record(non_hosting.own.index(), non_hosting.own.digest());
@@ -194,7 +201,7 @@ impl Replica {
 
     /// Switches to hosting once the local state has everything that clients have seen. An earlier switch
     /// would show them an older state than the replies that they already have.
-    fn host_if_caught_up(&self) -> io::Result<()> {
+    pub(super) fn host_if_caught_up(&self) -> io::Result<()> {
         let mut inner = self.shared.inner.borrow_mut();
         let seen = inner.index_seen_by_clients();
         let has_caught_up = |own: &Keyspace| !own.is_metadata_only() && own.index() >= seen;
