@@ -32,7 +32,12 @@ impl LogState {
         assert!(generation > self.generation(), "generations only increase");
         let marker = ShardId::marker_of(generation);
 
-        // A failed request stops the log, so the last completion reports it.
+        // A damaged log refuses the reset, but would accept the vote.
+        if let Err(error) = self.check_writable() {
+            return self.complete_now(done, Err(error));
+        }
+
+        // A failed write stops the log, so the last completion reports it.
         self.reset(marker, (0, 0), Box::new(drop));
         self.save_vote(marker, Bytes::new(), done);
     }

@@ -45,9 +45,15 @@ fn granted(reply: &Value) -> Result<(), String> {
 }
 
 /// The result of a script if the arbiter answers, and otherwise success. A forced recovery must also work
-/// without the arbiter.
+/// without the arbiter. That includes an error reply: without a quorum, a wrong password cannot be corrected.
 fn granted_unless_refused(answer: Result<Value, String>) -> Result<(), String> {
-    answer.map_or(Ok(()), |reply| granted(&reply))
+    let warn = |why: &String| {
+        tracing::warn!(
+            "the recovery is not recorded at the arbiter ({why}), so the arbiter does not stop the lost \
+             nodes. Keep them down"
+        );
+    };
+    answer.inspect_err(warn).map_or(Ok(()), |reply| granted(&reply))
 }
 
 fn no_answer(why: String) -> String {

@@ -188,7 +188,7 @@ impl LogState {
     }
 
     /// Queues a completion ahead of those that wait for the disk.
-    fn complete_now(&mut self, done: Completion, outcome: Outcome) {
+    pub(crate) fn complete_now(&mut self, done: Completion, outcome: Outcome) {
         self.ready.push_back((vec![done], outcome));
     }
 

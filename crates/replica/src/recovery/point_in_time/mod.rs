@@ -349,7 +349,7 @@ pub(crate) fn check_rollback(env: &Env, dir: &Path, log: &Log, point: RecoveryPo
         check_after_close(env, dir, log, shard, point.entry)?;
     }
     check_log_reaches(env, dir, log, shard, point.entry)?;
-    check_command_exists(log, shard, point)
+    check_command_exists(env, dir, log, shard, point)
 }
 
 /// Refuses an entry from before log 0 has closed the other logs. Such a state would lack their keys.
@@ -385,7 +385,13 @@ fn check_log_reaches(env: &Env, dir: &Path, log: &Log, shard: ShardId, entry: u6
 }
 
 /// Checks that the entry of `point` has its command. Command 1 is the start of any entry.
-fn check_command_exists(log: &Log, shard: ShardId, point: RecoveryPoint) -> io::Result<()> {
+fn check_command_exists(
+    env: &Env,
+    dir: &Path,
+    log: &Log,
+    shard: ShardId,
+    point: RecoveryPoint,
+) -> io::Result<()> {
     let entries = log.read(shard, point.entry..point.entry + 1, READ_BYTES)?;
     let batch = entries.first().filter(|entry| entry.kind == EntryKind::Batch as u8);
     if point.command == 1
@@ -393,7 +399,16 @@ fn check_command_exists(log: &Log, shard: ShardId, point: RecoveryPoint) -> io::
     {
         return Ok(());
     }
-    refused(format!("entry {} has no command {}", point.entry, point.command))
+    let missing = format!("entry {} has no command {}", point.entry, point.command);
+    // `roll_back` replaces the entry in two steps.
+    let has_dropped = entries.is_empty() && !crate::dropped::copies(env, dir).is_empty();
+    refused(match has_dropped {
+        true => format!(
+            "{missing}. If a recovery to this position was interrupted, restore it from the newest dropped-N \
+             in this directory: `quorate restore` accepts the same --before"
+        ),
+        false => missing,
+    })
 }
 
 /// Checks that the data directory can be rolled back to `point`, and that a node can start on the result. A
