@@ -78,7 +78,7 @@ fn read_workloads(client: &mut Client, reads: &[Operation]) -> anyhow::Result<Ve
     for batch in reads.chunks(BATCH_SIZE) {
         let replies = client.pipeline(batch.iter().map(|read| read.request().command()))?;
         for (read, reply) in batch.iter().zip(replies) {
-            let answer = read.request().answer(&reply).filter(|_| reply.as_error().is_none());
+            let answer = read.request().answer(&reply).filter(|answer| !matches!(answer, Answer::Refused(_)));
             answers.push((*read, answer.with_context(|| format!("reading back: {read:?} got {reply:?}"))?));
         }
     }
