@@ -343,6 +343,11 @@ impl<'a> FaultInjector<'a> {
         Ok(true)
     }
 
+    /// Starts no further fault before `time`.
+    pub(crate) fn postpone(&mut self, time: Duration) {
+        self.next = self.next.max(time);
+    }
+
     /// Whether a node is down for its upgrade.
     pub(crate) fn is_upgrading(&self) -> bool {
         self.active.iter().any(|active| self.records[active.record].kind == FaultKind::Upgrade)

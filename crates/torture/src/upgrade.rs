@@ -23,8 +23,10 @@ use crate::workloads::Workloads;
 const BINARIES: &str = "binaries";
 /// A shell script that runs `$0` in place of the binary in `$1`.
 const THROUGH_LINK: &str = r#"shift; exec "$0" "$@""#;
-/// How long an unfinished upgrade can prolong the faults.
+/// How long an unfinished upgrade can prolong the run.
 const OVERTIME: Duration = Duration::from_secs(120);
+/// After this much of it, new faults wait for the upgrade. An unlucky series of faults thus fails no run.
+const OVERTIME_WITH_FAULTS: Duration = Duration::from_secs(30);
 /// The timeout of each command. It is short, because no fault starts or ends meanwhile.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause after each attempt of a step.
@@ -121,6 +123,9 @@ impl<'a> Upgrade<'a> {
         injector: &mut FaultInjector<'_>,
         leader: Option<u64>,
     ) -> anyhow::Result<()> {
+        if now > self.planned + OVERTIME_WITH_FAULTS && !matches!(self.step, Step::Finished { .. }) {
+            injector.postpone(now + Duration::from_secs(1));
+        }
         if now < self.next_attempt || injector.is_upgrading() {
             return Ok(());
         }
