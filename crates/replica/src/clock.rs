@@ -1,16 +1,17 @@
 //! The clock that timestamps log entries (R2, R66).
 //!
-//! It follows this host's wall clock, checked against the monotonic clock, as long as the majority of the
-//! members' clocks agree. Otherwise it follows the majority. Every response on a control connection,
-//! including a vote, carries the sender's wall clock. So a node cannot become leader without having seen a
-//! majority of the clocks.
+//! It follows this host's wall clock, checked against the monotonic clock, as long as a majority of all
+//! voters agrees. Otherwise it follows that majority. Every response on a control connection, including a
+//! vote, carries the sender's wall clock. So a node cannot become leader without having seen a majority of
+//! the clocks of the voters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
+use quorate_log::ShardId;
 
 use crate::types::{Member, NodeId};
 
@@ -21,6 +22,8 @@ const SKEW_TOLERANCE_MIN_MS: u64 = 1000;
 const SAMPLE_TTL: Duration = Duration::from_secs(2);
 /// Upper bound on any plausible clock reading.
 const LATEST_MS: u64 = 1 << 53;
+/// If a log's time is further ahead of the clock, a clock is or was wrong. Nothing waits for that long.
+pub const LOG_AHEAD_MS_MAX: u64 = 5000;
 
 /// The leader's clock: wall time that never goes backwards, unless a majority of the clocks shows that it was
 /// wrong.
@@ -36,8 +39,14 @@ struct State {
     last: u64,
     /// The wall clock is too far off to be followed, and a warning was logged.
     is_diverged: bool,
-    /// When this node last saw the log's time change, and that time.
-    log: (Instant, u64),
+    /// For each log: when this node last saw its time change, and that time.
+    log_times: BTreeMap<ShardId, (Instant, u64)>,
+    /// A log's time is too far ahead, and a warning was logged.
+    is_log_ahead: bool,
+    /// For each log: its voters. A joint configuration has two sets.
+    voters: BTreeMap<ShardId, Vec<BTreeSet<NodeId>>>,
+    /// This node.
+    me: NodeId,
     /// For each other member: when its clock was last sampled, and the Unix milliseconds that it showed when
     /// this host booted.
     others: BTreeMap<NodeId, (Instant, i64)>,
@@ -87,24 +96,58 @@ impl State {
         self.last
     }
 
-    /// Switches to the median of all clocks if this clock is far from it.
-    fn follow_majority(&mut self, now: Instant, wall: u64, apart_min_ms: u64) {
-        let booted = since_boot_ms(now);
-        let mut clocks: Vec<i64> = self.others(now).map(|(_, there)| there).collect();
-        clocks.push(wall.cast_signed() - booted);
+    /// The latest time of any log, and when this node first saw it.
+    fn latest_log_time(&self) -> Option<(Instant, u64)> {
+        self.log_times.values().copied().max_by_key(|(_, time_ms)| *time_ms)
+    }
+
+    fn log_ahead_ms(&self, now: Instant) -> u64 {
+        let log_ms = self.latest_log_time().map_or(0, |(_, time_ms)| time_ms);
+        log_ms.saturating_sub(extrapolate(self.base, now))
+    }
+
+    /// The latest time that a majority of all `voters` has reached, and the earliest that a majority has not
+    /// passed. `None` unless a majority has responded. `own` is this node's wall clock, in the unit of
+    /// `others`.
+    fn majority_range(&self, voters: &BTreeSet<NodeId>, now: Instant, own: i64) -> Option<(i64, i64)> {
+        // A sole voter would confirm each step of its own clock.
+        if voters.iter().eq([&self.me]) {
+            return None;
+        }
+
+        let heard = self.others(now).chain([(self.me, own)]);
+        let mut clocks = Vec::from_iter(heard.filter(|(id, _)| voters.contains(id)).map(|(_, clock)| clock));
         clocks.sort_unstable();
-        // An even number of clocks has two medians. If the log's time lies between them, it continues without
-        // a jump or a standstill. If it is behind both, as after a long outage, it advances only to the
-        // earlier one.
-        let (low, high) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
-        let [own, log] = [self.base, self.log].map(|clock| extrapolate(clock, now).cast_signed() - booted);
-        let right = log.clamp(low, high);
-        if own.abs_diff(right) <= apart_min_ms || is_injected(Bug::SkewedLeaderClock) {
+
+        let majority = voters.len() / 2 + 1;
+        let spare = clocks.len().checked_sub(majority)?;
+        Some((clocks[spare], clocks[majority - 1]))
+    }
+
+    /// Switches to the time of the majority if this clock is far from it.
+    fn follow_majority(&mut self, now: Instant, wall: u64, apart_min_ms: u64) {
+        inject!(SkewedLeaderClock => return);
+
+        // All logs share this clock, and transactions carry the time of one log to the others. So a jump
+        // needs a majority in each log that has one.
+        let booted = since_boot_ms(now);
+        let voter_sets = self.voters.values().flatten();
+        let ranges =
+            voter_sets.filter_map(|voters| self.majority_range(voters, now, wall.cast_signed() - booted));
+        let Some((low, high)) = ranges.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))) else { return };
+
+        // The bounds differ if voters are silent or disagree. If the log's time lies between them, it
+        // continues without a jump or a standstill. If it is behind both, as after a long outage, it advances
+        // only to the earlier one.
+        let at_boot = |clock| extrapolate(clock, now).cast_signed() - booted;
+        let own = at_boot(self.base);
+        let right = self.latest_log_time().map_or(low, |log| at_boot(log).clamp(low, high));
+        if own.abs_diff(right) <= apart_min_ms {
             return;
         }
         tracing::warn!(
             ahead_ms = own - right,
-            "this node's clock is far from the clocks of most members; using their time instead"
+            "this node's clock is far from the clocks of most voters; using their time instead"
         );
         let time = u64::try_from(right + booted).unwrap_or(0);
         (self.base, self.last, self.is_diverged) = ((now, time), time, true);
@@ -113,8 +156,16 @@ impl State {
 
 impl Clock {
     pub(crate) fn new(step_max: Duration) -> Self {
-        let base = (Instant::now(), clock::wall_ms());
-        let state = State { base, last: 0, is_diverged: false, log: (base.0, 0), others: BTreeMap::new() };
+        let state = State {
+            base: (Instant::now(), clock::wall_ms()),
+            last: 0,
+            is_diverged: false,
+            log_times: BTreeMap::new(),
+            is_log_ahead: false,
+            voters: BTreeMap::new(),
+            me: 0,
+            others: BTreeMap::new(),
+        };
         Self { state: Mutex::new(state), step_max_ms: ms(step_max) }
     }
 
@@ -142,12 +193,38 @@ impl Clock {
         state.follow_majority(now, wall, self.skew_tolerance_ms());
     }
 
-    /// Records the timestamp of the last applied entry.
-    pub(crate) fn record_log_time(&self, time_ms: u64) {
+    /// Records the time of a log after its last applied entry.
+    pub(crate) fn record_log_time(&self, log: ShardId, time_ms: u64) {
+        let now = Instant::now();
         let mut state = self.state();
-        if state.log.1 != time_ms {
-            state.log = (Instant::now(), time_ms);
+        let known = state.log_times.entry(log).or_insert((now, time_ms));
+        if known.1 != time_ms {
+            *known = (now, time_ms);
         }
+
+        let ahead_ms = state.log_ahead_ms(now);
+        let is_ahead = ahead_ms > LOG_AHEAD_MS_MAX;
+        match (std::mem::replace(&mut state.is_log_ahead, is_ahead), is_ahead) {
+            (false, true) => tracing::warn!(
+                ahead_ms,
+                "the log's time is ahead of the clock, and stands still: see the runbook \"Wrong clock\""
+            ),
+            (true, false) => tracing::info!("the clock has caught up with the log's time"),
+            _ => {}
+        }
+    }
+
+    /// Sets the voters of a log. Only their clocks count. `me` is this node.
+    pub(crate) fn set_voters(&self, log: ShardId, me: NodeId, voter_sets: Vec<BTreeSet<NodeId>>) {
+        let mut state = self.state();
+        state.me = me;
+        state.voters.insert(log, voter_sets);
+    }
+
+    /// How many milliseconds the latest time of any log is ahead of this clock, or 0.
+    #[must_use]
+    pub fn log_ahead_ms(&self) -> u64 {
+        self.state().log_ahead_ms(Instant::now())
     }
 
     /// Drops the samples of nodes that are no longer members.
@@ -182,6 +259,7 @@ mod tests {
     use super::*;
 
     const DAY: i64 = 86_400_000;
+    const LOG: ShardId = ShardId(0);
 
     /// Runs `act` on a host whose wall clock is `ahead` milliseconds ahead of the true time.
     fn at<T>(true_ms: u64, ahead: i64, act: impl FnOnce() -> T) -> T {
@@ -204,8 +282,59 @@ mod tests {
         })
     }
 
+    /// The clock of node 1, in a log with these voters.
+    fn clock_among(voters: &[NodeId], ahead: i64) -> Clock {
+        let clock = at(0, ahead, || Clock::new(Duration::from_secs(1)));
+        clock.set_voters(LOG, 1, vec![voters.iter().copied().collect()]);
+        clock
+    }
+
     fn clock(ahead: i64) -> Clock {
-        at(0, ahead, || Clock::new(Duration::from_secs(1)))
+        clock_among(&[1, 2, 3], ahead)
+    }
+
+    #[test]
+    fn silent_voters_count_against_a_jump() {
+        let clock = clock_among(&[1, 2, 3, 4, 5], 0);
+        assert_eq!(off(&clock, 10, 0, &[(2, DAY), (3, DAY)]), 0);
+        assert_eq!(off(&clock, 20, 0, &[(4, DAY)]), DAY, "three of five agree");
+    }
+
+    #[test]
+    fn the_clocks_of_learners_do_not_count() {
+        for wrong in [DAY, -DAY] {
+            assert_eq!(off(&clock(0), 10, 0, &[(4, wrong), (5, wrong), (6, wrong), (2, 0)]), 0);
+        }
+        let sole_voter = clock_among(&[1], 0);
+        assert_eq!(off(&sole_voter, 10, DAY, &[(2, DAY), (3, DAY)]), 0, "it ignores a step");
+    }
+
+    #[test]
+    fn a_bare_majority_corrects_a_clock_that_was_behind() {
+        let clock = clock(-DAY);
+        at(10, -DAY, || clock.record_log_time(LOG, (999 * DAY + 10).cast_unsigned()));
+        assert_eq!(off(&clock, 20, 0, &[(2, -DAY)]), -DAY, "only one clock is corrected");
+        assert_eq!(off(&clock, 30, 0, &[(2, 0)]), 0);
+    }
+
+    #[test]
+    fn a_jump_needs_a_majority_in_each_log_that_has_one() {
+        let clock = clock_among(&[2, 3, 4], DAY);
+        clock.set_voters(ShardId(1), 1, vec![BTreeSet::from([1, 5, 6])]);
+        assert_eq!(off(&clock, 10, DAY, &[(5, 0)]), 0, "log 0 has no majority");
+        assert_eq!(off(&clock, 20, DAY, &[(2, 0), (3, 0), (5, DAY)]), 0, "log 0 disagrees");
+    }
+
+    #[test]
+    fn a_log_that_is_ahead_is_reported() {
+        let clock = clock(0);
+        at(10, 0, || {
+            clock.record_log_time(LOG, (1_000 * DAY).cast_unsigned());
+            assert_eq!(clock.log_ahead_ms(), 0);
+            clock.record_log_time(ShardId(1), (1_001 * DAY + 10).cast_unsigned());
+            assert_eq!(clock.log_ahead_ms().cast_signed(), DAY);
+        });
+        assert_eq!(off(&clock, 20, 0, &[(2, 0), (3, 0)]), 0, "the clock does not follow the log");
     }
 
     #[test]
@@ -235,7 +364,7 @@ mod tests {
     fn between_two_clocks_the_logs_time_goes_on() {
         for (own, other) in [(0, DAY), (0, -DAY), (DAY, 0), (-DAY, 0)] {
             let clock = clock(own);
-            at(10, own, || clock.record_log_time((1_000 * DAY - 3_000).cast_unsigned()));
+            at(10, own, || clock.record_log_time(LOG, (1_000 * DAY - 3_000).cast_unsigned()));
             let expected = if own.min(other) < 0 { -3_010 } else { 0 };
             assert_eq!(off(&clock, 20, own, &[(2, other)]), expected, "{own} {other}");
             assert_eq!(off(&clock, 30, own, &[(3, 0)]), 0, "a third clock decides");
@@ -245,7 +374,7 @@ mod tests {
     #[test]
     fn a_stale_clock_sample_expires() {
         let clock = clock(0);
-        at(10, 0, || clock.record_log_time((1_000 * DAY).cast_unsigned()));
+        at(10, 0, || clock.record_log_time(LOG, (1_000 * DAY).cast_unsigned()));
         assert_eq!(off(&clock, 10, 0, &[(2, 0), (3, DAY)]), 0);
         assert!(off(&clock, 2_100, 0, &[(2, DAY)]).abs() <= 10, "the third one may be right again");
     }

@@ -89,7 +89,7 @@ pub(crate) mod write;
 pub use advice::REPLACE_NODE_ADVICE;
 pub use changesets::Changesets;
 pub use client::{Client, OrderedCallback};
-pub use clock::Clock;
+pub use clock::{Clock, LOG_AHEAD_MS_MAX};
 pub use conflict_archive::{ArchivedConflicts, ConflictArchive};
 pub use discard::{DiscardOrder, RUNBOOK, entry_name};
 pub use disk_space::{DiskPressure, DiskSpace, DiskVerdict, EntryRoom, SnapshotNeed};

@@ -564,7 +564,7 @@ impl Replica {
     /// the history.
     pub(super) fn note_clock(&self, inner: &mut Inner) {
         let consensus = &self.shared.consensus;
-        consensus.clock.record_log_time(inner.keyspace.time_ms());
+        consensus.clock.record_log_time(consensus.shard(), inner.keyspace.time_ms());
 
         let now_ms = consensus.clock.now_ms();
         let limits = (inner.options.limits)();

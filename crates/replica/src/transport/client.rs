@@ -510,7 +510,10 @@ async fn run_rpc(link: Link, mut calls: mpsc::Receiver<Call>) {
                 let note =
                     |call: &PendingCall, ControlResponse { group, response, shown_ms }: ControlResponse| {
                         promises.record_response(to, run, &response);
-                        if let Some(shown_ms) = shown_ms.filter(|_| call.shard_identity.is_none()) {
+                        // Another log may elect its leader before log 0 has seen any clock (R66).
+                        let is_sample =
+                            call.shard_identity.is_none() || matches!(response, Response::Vote(_));
+                        if let Some(shown_ms) = shown_ms.filter(|_| is_sample) {
                             clock.record_peer_clock(to, shown_ms, call.sent.elapsed());
                         }
                         let identity = call.shard_identity.as_ref().unwrap_or(&dialer.identity);

@@ -128,6 +128,8 @@ impl Consensus {
                 self.clock.retain(&view.members);
             }
         }
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        self.clock.set_voters(self.shard(), me, membership.membership().voter_sets().clone());
 
         let is_alone = view.voters == [me];
         self.history.set_membership(self.membership_index(), &view.voters);
