@@ -31,6 +31,19 @@ tests:
               summary: "a has repaired a damaged file: check its disk"
               runbook_url: docs/operations/repair.md
       - {eval_time: 2h, alertname: QuorateRepairedData}
+  - name: the log's time is ahead until the clock reaches it
+    interval: 1m
+    input_series:
+      - {series: 'quorate_log_time_ahead_seconds{instance="a"}', values: "600-60x10 0x10"}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: QuorateLogTimeAhead
+        exp_alerts:
+          - exp_labels: {severity: page, instance: a}
+            exp_annotations:
+              summary: "Nothing expires: the log's time is ahead of the clock of a"
+              runbook_url: docs/operations/runbooks/wrong-clock.md
+      - {eval_time: 15m, alertname: QuorateLogTimeAhead}
   - name: a divergence is not repaired
     interval: 1m
     input_series:

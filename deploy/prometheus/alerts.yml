@@ -95,6 +95,13 @@ groups:
         annotations:
           summary: "Writes are refused because the disks are full"
           runbook_url: docs/operations/runbooks/disk-full.md
+      - alert: QuorateLogTimeAhead
+        expr: "quorate_log_time_ahead_seconds > 5"
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "Nothing expires: the log's time is ahead of the clock of {{ $labels.instance }}"
+          runbook_url: docs/operations/runbooks/wrong-clock.md
       - alert: QuorateDiskFillsUp
         # The copy that a new node loads is no trend.
         expr: "predict_linear(quorate_disk_free_bytes[1h], 4 * 3600) < 0 unless quorate_uptime_seconds < 3600"

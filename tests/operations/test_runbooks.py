@@ -16,6 +16,7 @@ from redis.retry import Retry
 from runbook import PAGES, Runbook, group
 from runbook_hosts import DATA_DIRECTORY, Hosts
 from support.backups import KEY_PAIRS, now, ship
+from support.clocks import HOUR, YEAR, WallClock, log_ahead
 from support.cluster import HTTP_OFFSET, REPOSITORY, SHARDS, binary, eventually
 from support.fatal_requests import ENDLESS, FATAL, STEPS_MAX, crash_loop, named_request
 from support.load import Load
@@ -109,6 +110,29 @@ def address_change(page):
     for node in page.servers[:2]:
         node.wait_ready()
     assert_healthy(page.servers)
+
+
+@scenario("operations/runbooks/wrong-clock.md")
+def wrong_clock(page):
+    clock = WallClock(page.hosts.cluster.folder / "clock")
+    page.hosts.environment |= clock.environment
+    nodes = page.start_cluster()
+    fill(nodes[0])
+    clock.shift(YEAR)
+    eventually(lambda: log_ahead(nodes[0]) > YEAR - HOUR, "the log follows the clocks")
+    clock.shift(0)
+    page.section("Symptoms")
+    token = nodes[0].call("LOCK", "lock:report", 1000)
+
+    page.step("quorate backup")
+    page.step("systemctl stop")
+    for node in nodes[1:]:
+        node.terminate()
+    assert "lock:report" in page.section("Reset the time")
+    (node,) = page.servers
+    assert has_keys(node) and abs(log_ahead(node)) < HOUR
+    assert node.call("LOCK", "lock:report", 100) > token
+    eventually(lambda: node.call("EXISTS", "lock:report") == 0, "the lock expires")
 
 
 @scenario("operations/backup-and-restore.md")
@@ -691,7 +715,7 @@ def data_types(page):
 @pytest.mark.extended_except("*/runbooks/*", "*/backup-and-restore.md-*", "*/point-in-time-*", "*/lost-writes.md-*", "*/upgrade.md-*", "reference/*")
 @pytest.mark.slow_elections
 @pytest.mark.parametrize("shard_count", [1, pytest.param(4, marks=pytest.mark.extended)] if SHARDS == 1 else [SHARDS])
-@pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.extended] if "wrong-clock" in name else []) for name in SCENARIOS])
 def test_a_page_works_as_printed(name, shard_count, make_cluster):
     hosts = Hosts(make_cluster(), shard_count)
     with hosts.resources:

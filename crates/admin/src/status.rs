@@ -55,6 +55,8 @@ pub struct NodeStatus {
     pub writes_refused: bool,
     /// How far this node's clock is ahead of the cluster time, in milliseconds.
     pub clock_ahead_ms: i64,
+    /// How far the log's time is ahead of the cluster time, in milliseconds.
+    pub log_time_ahead_ms: u64,
     /// When this node's certificate expires, in Unix seconds. `None` without a certificate.
     pub certificate_ends: Option<i64>,
     /// When the expiry warning begins, in Unix seconds.

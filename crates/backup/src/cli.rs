@@ -92,7 +92,8 @@ pub struct Backup {
     #[arg(long)]
     pub(crate) follow: bool,
 
-    /// Keep only the newest N backups of this cluster (at least 2), and remove the log that precedes them
+    /// Keep only the newest N backups of this cluster (at least 2), and remove the log that precedes them.
+    /// With --follow, also keep everything of the last N days
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..))]
     pub(crate) keep: Option<u32>,
 
@@ -164,6 +165,11 @@ pub struct Restore {
     /// the secret, and old nodes stop when they find it at a member's address
     #[arg(long, value_name = "FILE", requires = "data_dir")]
     pub(crate) replace: Option<PathBuf>,
+
+    /// With --data-dir, after clocks were ahead: drop what has expired by the time of the log, and set that
+    /// time back to this host's clock
+    #[arg(long, requires = "data_dir")]
+    pub(crate) reset_time: bool,
 
     /// Restore missing keys into a running cluster through this node. Existing keys are not changed
     #[arg(long, value_name = "HOST:PORT|URL", requires = "pattern", help_heading = "Restoring keys")]

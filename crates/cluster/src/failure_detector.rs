@@ -134,16 +134,12 @@ impl Liveness {
     /// negative if behind.
     pub(crate) fn clock_warnings(&self, ahead: &BTreeMap<NodeId, i64>) -> Vec<String> {
         let warning = |(id, ahead_ms): (&NodeId, &i64)| {
-            let seconds = ahead_ms.unsigned_abs().div_ceil(1000);
-            // Round to a unit coarse enough for all nodes to report the same text.
-            let units = [(86_400, "days"), (3600, "hours"), (60, "minutes"), (1, "seconds")];
-            let (unit, name) =
-                units.into_iter().find(|(unit, _)| seconds >= 2 * unit).unwrap_or((1, "seconds"));
             let addr = &self.members.get(id)?.member.addr;
-            let (about, way) = ((seconds + unit / 2) / unit, if *ahead_ms > 0 { "ahead" } else { "behind" });
+            let amount = rounded_duration(ahead_ms.unsigned_abs());
+            let way = if *ahead_ms > 0 { "ahead" } else { "behind" };
             Some(format!(
-                "the clock of node {id} ({addr}) is about {about} {name} {way}: correct it. The cluster \
-                 follows the majority of the clocks"
+                "the clock of node {id} ({addr}) is about {amount} {way}: correct it. The cluster follows \
+                 the majority of the clocks"
             ))
         };
         ahead.iter().filter_map(warning).collect()
@@ -174,6 +170,14 @@ impl Liveness {
         };
         Some(format!("no answer from voter {gone}: {rest}"))
     }
+}
+
+/// A duration in a unit that is coarse enough for all nodes to report the same text.
+pub(crate) fn rounded_duration(ms: u64) -> String {
+    let seconds = ms.div_ceil(1000);
+    let units = [(86_400, "days"), (3600, "hours"), (60, "minutes"), (1, "seconds")];
+    let (unit, name) = units.into_iter().find(|(unit, _)| seconds >= 2 * unit).unwrap_or((1, "seconds"));
+    format!("{} {name}", (seconds + unit / 2) / unit)
 }
 
 impl FailureDetector {

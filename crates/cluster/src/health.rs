@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_replica::{Consensus, DiskSpace, Role, StartProgress};
+use quorate_replica::{Consensus, DiskSpace, LOG_AHEAD_MS_MAX, Role, StartProgress};
 use tokio::sync::Notify;
 
-use crate::failure_detector::{Liveness, MEMBER_TIMEOUT, MemberLiveness};
+use crate::failure_detector::{Liveness, MEMBER_TIMEOUT, MemberLiveness, rounded_duration};
 use crate::membership::Cluster;
 use crate::placement::replicas::list;
 
@@ -67,6 +67,8 @@ pub(crate) struct Health {
     backups: Mutex<BackupState>,
     phase: AtomicU8,
     skip_drain: Notify,
+    /// An fsync of this node's log does not complete.
+    disk_hangs: AtomicBool,
     /// Too few voters have free disk space.
     is_full: AtomicBool,
     /// The bytes of deletions that this node may still log, until the next check of the disks.
@@ -82,6 +84,15 @@ impl Health {
         matches!(self.phase.load(Ordering::Relaxed), SERVING | STOPPING)
     }
 
+    pub(crate) fn disk_hangs(&self) -> bool {
+        self.disk_hangs.load(Ordering::Relaxed)
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_disk_hangs(&self, hangs: bool) -> bool {
+        self.disk_hangs.swap(hangs, Ordering::Relaxed)
+    }
+
     /// Whether the node has started and is not stopping.
     pub(crate) fn is_serving(&self) -> bool {
         self.phase.load(Ordering::Relaxed) == SERVING
@@ -89,11 +100,13 @@ impl Health {
 }
 
 impl Cluster {
-    /// Whether this node should give up leadership: it is stopping, drained, a witness, or low on disk space.
+    /// Whether this node should give up leadership: it is stopping, drained or a witness, or its disk hangs
+    /// or is low on space.
     pub(crate) fn should_step_down(&self) -> bool {
         self.health().phase.load(Ordering::Relaxed) == STOPPING
             || self.is_drained(self.node_id())
             || self.is_witness()
+            || self.health().disk_hangs()
             || self.consensus().disk_space().is_some_and(|room| room.is_short)
     }
 
@@ -311,6 +324,23 @@ impl Cluster {
         ))
     }
 
+    /// Warns while the log's time is ahead of the clock. It never goes back, so it stands still until then.
+    fn log_time_warning(&self) -> Option<String> {
+        let ahead_ms = self.consensus().clock().log_ahead_ms();
+        if ahead_ms <= LOG_AHEAD_MS_MAX {
+            return None;
+        }
+
+        let is_region = self.health().is_active_active.load(Ordering::Relaxed);
+        let in_region = if is_region { " The writes of this region do not reach the others." } else { "" };
+        Some(format!(
+            "the log's time is about {} ahead of the clock, and stands still: no key or lock expires, no \
+             delayed job runs, and snapshot reads fail.{in_region} If the clocks are right, wait that long \
+             or use `quorate restore --reset-time`: see docs/operations/runbooks/wrong-clock.md",
+            rounded_duration(ahead_ms)
+        ))
+    }
+
     /// All current warnings for the operator. Each names its node or shard.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
@@ -349,6 +379,7 @@ impl Cluster {
             .chain(self.region_warning())
             .chain(liveness.disk_warnings(self.is_out_of_space()))
             .chain(liveness.clock_warnings(&clocks))
+            .chain(self.log_time_warning())
             .chain(self.failure_detector().timing_warnings(&self.consensus().timing().shared()))
             .chain(
                 of_process.into_values().chain(holds).map(|text| format!("node {}: {text}", self.node_id())),

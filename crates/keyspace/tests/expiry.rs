@@ -105,3 +105,63 @@ fn an_idle_log_reclaims_by_entries_that_carry_only_time() {
     assert_eq!((applied.commands, applied.skipped()), (0, false));
     assert_eq!(r.keyspace.next_expiry(), None);
 }
+
+const YEAR_MS: u64 = 365 * 86_400_000;
+
+/// Sets the time back to `START_MS`, and continues from a snapshot as a restored cluster does.
+fn reset_time(r: &mut Replica) {
+    r.keyspace.reset_time(START_MS);
+    r.keyspace = crate::replica::restore(&r.snapshot());
+    r.time_ms = START_MS;
+}
+
+#[test]
+fn a_reset_of_the_time_revives_nothing_and_keeps_expiry_times() {
+    let mut r = Replica::new(1);
+    r.run(0, "DEBUG SET-ACTIVE-EXPIRE 0");
+    for n in 0..2 * RECLAIM_MAX {
+        r.run(0, &format!("SET early:{n} v PX 5000"));
+    }
+    r.run(0, "HSETEX fields PX 5000 FIELDS 1 f v");
+    r.time_ms += YEAR_MS;
+    r.run(0, "SET late v PX 100");
+    let token: u64 = r.run(0, "LOCK first 100").parse().expect("a token");
+
+    reset_time(&mut r);
+    assert_eq!(r.run(0, "DBSIZE"), "2");
+    assert_eq!(r.run(0, "PTTL late"), (YEAR_MS + 100).to_string());
+    assert!(r.run(0, "LOCK second 100").parse::<u64>().expect("a token") > token);
+
+    r.run(0, "SET new v PX 100");
+    r.time_ms += 101;
+    assert_eq!(r.run(0, "EXISTS new second"), "0");
+}
+
+#[test]
+fn queues_continue_after_a_reset_of_the_time() {
+    let mut r = Replica::new(1);
+    let pops = |r: &mut Replica, queue: &str| r.run(0, &format!("QPOP {queue} 1000")).contains("payload");
+    r.time_ms += YEAR_MS;
+    for line in [
+        "QADD claimed payload",
+        "QSET limited RATE 1 1000",
+        "QADD limited payload",
+        "QADD limited payload",
+        "QADD recurring payload ID it EVERY 1000",
+        "QADD delayed payload DELAY 1000",
+        "QADD due payload",
+    ] {
+        assert!(!r.run(0, line).starts_with('-'), "{line}");
+    }
+    assert!(pops(&mut r, "claimed") && pops(&mut r, "limited") && !pops(&mut r, "limited"));
+
+    reset_time(&mut r);
+    assert!(pops(&mut r, "due") && pops(&mut r, "limited"));
+    assert!(!pops(&mut r, "claimed") && !pops(&mut r, "recurring"));
+    r.run(0, "QADD claimed other DELAY 60000");
+    assert!(!r.run(0, "QPOP claimed 1000").contains("other"), "a new delay is kept");
+
+    r.time_ms += 1001;
+    assert!(pops(&mut r, "claimed") && pops(&mut r, "recurring"));
+    assert!(!pops(&mut r, "delayed"), "its due time is absolute");
+}

@@ -356,6 +356,11 @@ impl Collector for NodeMetrics {
                 status.clock_ahead_ms as f64 / 1000.0,
             ),
             (
+                "log_time_ahead_seconds",
+                "How far the log's time is ahead of the cluster time. Nothing expires meanwhile",
+                status.log_time_ahead_ms as f64 / 1000.0,
+            ),
+            (
                 "certificate_ends_seconds",
                 "Expiry of this node's TLS certificate, as a Unix timestamp (NaN without a certificate)",
                 status.certificate_ends.map_or(f64::NAN, |ends| ends as f64),

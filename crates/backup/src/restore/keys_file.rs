@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::Context;
 use quorate_env::Env;
 use quorate_keyspace::{Keyspace, seal_chunk};
-use quorate_replica::recovery::point_in_time::{self, RecoverySource, RecoveryTarget};
+use quorate_replica::recovery::point_in_time::{self, RecoverySource, RecoveryTarget, Remark};
 use tempfile::NamedTempFile;
 
 /// A chunk ends when it reaches this size.
@@ -65,12 +65,14 @@ impl ChunkWriter {
 }
 
 /// Writes the keys at `moment` to a new file. Returns the rest of the state, which waits for them, and their
-/// number.
+/// number. With `reset_ms`, the keys are those of a state whose time was set back to it.
 pub(super) fn write(
     env: &Env,
     from: RecoverySource,
     moment: RecoveryTarget,
+    reset_ms: Option<u64>,
     path: &Path,
+    note: &mut dyn FnMut(Remark),
 ) -> anyhow::Result<(Keyspace, usize)> {
     anyhow::ensure!(!path.exists(), "--keys-to {}: the file exists; nothing was changed", path.display());
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -84,6 +86,9 @@ pub(super) fn write(
     let mut queue_count = 0;
     let mut key_count = 0;
     let mut take_keys = |log: &mut Keyspace| {
+        if let Some(now_ms) = reset_ms {
+            super::reset_time(log, now_ms);
+        }
         log.drain_keys(|step, is_queue| {
             key_count += 1;
             if !is_queue {
@@ -96,8 +101,7 @@ pub(super) fn write(
         chunks.end_chunk()
     };
     let scratch = || Ok(Box::new(tempfile::tempfile_in(dir)?) as _);
-    let mut state =
-        point_in_time::state_by_log(env, from, moment, &mut super::print_note, &scratch, &mut take_keys)?;
+    let mut state = point_in_time::state_by_log(env, from, moment, note, &scratch, &mut take_keys)?;
     chunks.add_queues(queues.into_inner()?, queue_count)?;
     chunks.end_chunk()?;
 

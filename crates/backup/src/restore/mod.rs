@@ -12,10 +12,10 @@ use anyhow::{Context, bail, ensure};
 use quorate_env::calendar::utc;
 use quorate_env::{Env, real, wall_ms};
 use quorate_keyspace::Keyspace;
-use quorate_replica::Secret;
-use quorate_replica::recovery::point_in_time::{self, RecoverySource, RecoveryTarget, Verified};
+use quorate_replica::recovery::point_in_time::{self, RecoverySource, RecoveryTarget, Remark, Verified};
 use quorate_replica::recovery::predecessor::Predecessor;
 use quorate_replica::recovery::restore::restore_replacing;
+use quorate_replica::{LOG_AHEAD_MS_MAX, Secret};
 
 use crate::recover::print_deletions;
 use crate::{cli, location};
@@ -36,7 +36,10 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
         return verify(&env, command);
     }
     if let (Some(into), Some(pattern)) = (&command.into, &command.pattern) {
-        keys::run(command, into, pattern, || load_state(&env, open_source(&env, command)?.source, command))?;
+        keys::run(command, into, pattern, || {
+            let Opened { source, mut condition } = open_source(&env, command)?;
+            load_state(&env, source, command, &mut condition)
+        })?;
     } else {
         restore_cluster(&env, command)?;
     }
@@ -57,13 +60,16 @@ fn restore_cluster(env: &Env, command: &cli::Restore) -> anyhow::Result<()> {
         );
     }
 
-    let Opened { source, condition } = open_source(env, command)?;
+    let Opened { source, mut condition } = open_source(env, command)?;
     if let RecoverySource::Backups(archive) = &source {
         predecessor = predecessor.map(|it| it.with_chain(archive.chain()));
     }
 
     if let (Some(dir), Some(path)) = (&command.data_dir, &command.keys_to) {
-        let (state, keys) = keys_file::write(env, source, target(command), path)?;
+        let reset_ms = command.reset_time.then(wall_ms);
+        let mut note = |remark| print_remark(&remark, &mut condition);
+        let (state, keys) = keys_file::write(env, source, target(command), reset_ms, path, &mut note)?;
+        warn_if_ahead(&state);
         let found = summary(&state, keys, condition);
         // The file fits only this attempt, and would make the next one fail.
         let created =
@@ -79,7 +85,11 @@ fn restore_cluster(env: &Env, command: &cli::Restore) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let state = load_state(env, source, command)?;
+    let mut state = load_state(env, source, command, &mut condition)?;
+    if command.reset_time {
+        reset_time(&mut state, wall_ms());
+    }
+    warn_if_ahead(&state);
     let found = describe(&state, wall_ms(), condition);
     let then = match &command.data_dir {
         None => {
@@ -89,6 +99,28 @@ fn restore_cluster(env: &Env, command: &cli::Restore) -> anyhow::Result<()> {
     };
     writeln!(io::stdout(), "{found}\n{then}")?;
     Ok(())
+}
+
+/// Executes `--reset-time`, and reports what it has changed.
+fn reset_time(state: &mut Keyspace, now_ms: u64) {
+    let before_ms = state.time_ms();
+    state.reset_time(now_ms);
+    print_note(if before_ms > now_ms {
+        format!("the log's time is set back from {} to {}", utc(before_ms), utc(now_ms))
+    } else {
+        format!("the log's time, {}, is not ahead of this host's clock, and stays", utc(before_ms))
+    });
+}
+
+fn warn_if_ahead(state: &Keyspace) {
+    if state.time_ms() > wall_ms() + LOG_AHEAD_MS_MAX {
+        print_note(format!(
+            "the log's time, {}, is ahead of this host's clock. Until then, nothing expires in a cluster \
+             with this state. If the clock is right, restore with --reset-time: see \
+             docs/operations/runbooks/wrong-clock.md",
+            utc(state.time_ms())
+        ));
+    }
 }
 
 fn cluster_with_secret_in(file: &Path) -> anyhow::Result<Predecessor> {
@@ -103,7 +135,7 @@ fn cluster_with_secret_in(file: &Path) -> anyhow::Result<Predecessor> {
 /// What a restore reads from.
 struct Opened {
     source: RecoverySource,
-    /// The first word of the summary: `whole` or `damaged`.
+    /// The first word of the summary: `whole`, `partial` or `damaged`.
     condition: &'static str,
 }
 
@@ -134,12 +166,19 @@ fn open_source(env: &Env, command: &cli::Restore) -> anyhow::Result<Opened> {
 
 /// Runs `quorate restore --verify`. Fails if the location has a gap or a fault.
 fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
-    let Opened { source: RecoverySource::Backups(archive), condition } = open_source(env, command)? else {
+    let Opened { source: RecoverySource::Backups(archive), mut condition } = open_source(env, command)?
+    else {
         bail!("--verify needs a backup location")
     };
 
-    let Verified { state, compared, daily, gaps, faults, has_log, is_unconfirmed } =
+    let Verified { state, compared, daily, gaps, faults, has_log, is_unconfirmed, remarks } =
         point_in_time::verify(archive)?;
+    for remark in &remarks {
+        print_remark(remark, &mut condition);
+    }
+    if gaps.iter().any(|gap| gap.to_ms.is_none()) {
+        condition = "partial";
+    }
     if is_unconfirmed {
         print_note(
             "the newest log files do not identify their history, as in releases up to 0.2.0. If the \
@@ -180,23 +219,53 @@ fn print_note(note: String) {
     let _ = writeln!(io::stderr(), "quorate: {note}");
 }
 
-fn load_state(env: &Env, source: RecoverySource, command: &cli::Restore) -> anyhow::Result<Keyspace> {
-    Ok(point_in_time::state_at_with_notes(env, source, target(command), &mut print_note)?)
+/// Prints a remark. After an omission, the state is no longer `whole`.
+fn print_remark(remark: &Remark, condition: &mut &'static str) {
+    if matches!(remark, Remark::Omission(_)) && *condition == "whole" {
+        *condition = "partial";
+    }
+    print_note(remark.to_string());
+}
+
+fn load_state(
+    env: &Env,
+    source: RecoverySource,
+    command: &cli::Restore,
+    condition: &mut &'static str,
+) -> anyhow::Result<Keyspace> {
+    let mut note = |remark| print_remark(&remark, condition);
+    Ok(point_in_time::state_at_with_notes(env, source, target(command), &mut note)?)
+}
+
+/// Removes `maxmemory` from the state of a spread cluster. It is the limit for the share of one node, and the
+/// first node of the new cluster has the keys of all. Returns advice, if there was a limit.
+fn lift_memory_limit(state: &mut Keyspace) -> Option<String> {
+    const LIMIT: &str = "config.maxmemory";
+    let setting = |name| state.metadata().get(name).map(|value| String::from_utf8_lossy(value).into_owned());
+    let is_spread = setting("config.shard-placement").is_some_and(|value| value == "spread");
+    let limit = setting(LIMIT).filter(|limit| is_spread && limit != "0" && state.keys() > 0)?;
+
+    state.remove_setting(LIMIT);
+    Some(format!(
+        "\nThe new cluster has no maxmemory, because its first node has the keys of all nodes and would \
+         evict them. When the shards are spread again, run: CONFIG SET maxmemory {limit}"
+    ))
 }
 
 /// Creates the data directory of the first node of a new cluster. Returns instructions for the operator.
 pub(crate) fn create_cluster(
     env: &Env,
-    state: Keyspace,
+    mut state: Keyspace,
     dir: &Path,
     predecessor: Option<Predecessor>,
 ) -> anyhow::Result<String> {
+    let memory_advice = lift_memory_limit(&mut state).unwrap_or_default();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let new = runtime.block_on(restore_replacing(env, state, dir, predecessor))?;
     Ok(format!(
         "{dir} is now the data directory of node {}, the only one of the new cluster {:016x}. Start it with \
          `quorate server --data-dir {dir}` and its own --listen. Other nodes --join it with empty data \
-         directories and a copy of its cluster-secret.",
+         directories and a copy of its cluster-secret.{memory_advice}",
         new.node_id,
         new.cluster,
         dir = dir.display(),

@@ -47,6 +47,7 @@ mod owners;
 mod rate_limit;
 mod requests;
 mod reserved;
+mod reset_time;
 mod results;
 mod schedule;
 pub(crate) mod snapshot;
@@ -208,6 +209,8 @@ pub struct Queue {
     identifies_jobs: bool,
     /// [`Behaviour::checks_dependencies`]. It is not stored either.
     notes_lost_jobs: bool,
+    /// [`Behaviour::compensates_released_steps`]. It is not stored either.
+    compensates_released_steps: bool,
 }
 
 impl Default for Queue {
@@ -262,6 +265,7 @@ impl Queue {
             cancels_schedules: false,
             identifies_jobs: false,
             notes_lost_jobs: false,
+            compensates_released_steps: false,
         }
     }
 
@@ -271,6 +275,7 @@ impl Queue {
         self.cancels_schedules = level.supports_job_workflows;
         self.identifies_jobs = level.identifies_jobs;
         self.notes_lost_jobs = level.checks_dependencies;
+        self.compensates_released_steps = level.compensates_released_steps;
     }
 
     /// The number of unfinished jobs.
@@ -382,5 +387,5 @@ footprint!(
     finished_sagas, results,
     dependents, readers, requests, owned, paused, reserved, lost; settings, last_number, ready_to,
     checked_until_ms, dependent_jobs, retained,
-    window, reserves_names, cancels_schedules, identifies_jobs, notes_lost_jobs
+    window, reserves_names, cancels_schedules, identifies_jobs, notes_lost_jobs, compensates_released_steps
 );

@@ -2,13 +2,14 @@
 //!
 //! `txn_locks` parses the two-phase commit state, `merge` combines the states of several shards, and `reload`
 //! implements DEBUG RELOAD. `outline` and `key_chunks` serve a restore that has one log in memory at a time.
-//! `lost_shard` replaces a shard without a copy.
+//! `lost_shard` replaces a shard without a copy, and `reset_time` sets back a time that is in the future.
 
 pub(crate) mod key_chunks;
 mod lost_shard;
 pub(crate) mod merge;
 mod outline;
 pub(crate) mod reload;
+mod reset_time;
 pub(crate) mod txn_locks;
 
 use std::collections::BTreeMap;

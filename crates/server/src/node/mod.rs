@@ -63,13 +63,23 @@ async fn notify_when_voting(cluster: Cluster) {
     systemd::notify(systemd::READY);
 }
 
+/// Ends the process at once. An orderly shutdown would go on acting on what the files may contradict.
+fn exit_after_disk_error(error: &io::Error) {
+    tracing::error!("this node is stopping after a disk error: {error}");
+    crate::process::log_limit::end_period();
+    crash_marker::end();
+    std::process::exit(1);
+}
+
 /// Runs the node until a signal or a client stops it.
 pub(crate) fn run(args: NodeArgs, log_file: Option<LogFile>) -> anyhow::Result<()> {
-    let mut env = real::env().context("cannot start the disk threads")?;
+    let disk = real::RealDisk::new().context("cannot start the disk threads")?;
+    let mut env = real::env_with(disk.stopping_node_with(exit_after_disk_error));
     let tls = crate::startup::tls::load(&args.config)?;
     let group = args.config.unixsocketgroup();
     env.net = Arc::new(BoundNetwork::new(env.net.clone(), args.bind.clone(), args.bus, &group)?);
-    env.net = Arc::new(TlsNetwork::new(env.net.clone(), tls.clone()));
+    let handshakes_max = crate::process::limits::handshakes_max();
+    env.net = Arc::new(TlsNetwork::new(env.net.clone(), tls.clone()).with_handshakes_max(handshakes_max));
     let cores = match args.config.cores() {
         0 => resources::default_cores(),
         given => given,
@@ -162,7 +172,7 @@ async fn serve_node(
     let _first = dashboard.cluster.set(ClusterView::start(cluster.clone(), status, board.clone()));
     tokio::spawn(security::monitor(cluster.clone(), tls));
     args.lifecycle.spawn_tasks(&cluster);
-    let configured = Configured::open(env.clone(), &args.data_dir, &args.config, args.sources.clone());
+    let configured = Configured::open(env.clone(), &args.data_dir, &args.config, args.sources.clone())?;
     crash_marker::begin(&args.data_dir, cluster.consensus().apply_progress());
     stall_monitor::start(cluster.clone(), slow_work, signals.flag())
         .context("cannot start the stall monitor")?;
@@ -362,6 +372,7 @@ fn status(cluster: &Cluster, since: Instant) -> NodeStatus {
         disk_free: cluster.consensus().disk_space().map(|room| room.free),
         writes_refused: cluster.is_out_of_space(),
         clock_ahead_ms: cluster.consensus().clock().ahead_ms(),
+        log_time_ahead_ms: cluster.consensus().clock().log_ahead_ms(),
         certificate_ends: None,
         certificate_renewal_due: None,
         downtime: Vec::new(),

@@ -11,7 +11,7 @@ use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::command::admission::{Refusal, Route};
 use quorate_keyspace::command::resolve;
 use quorate_keyspace::{CallContext, CommandError, Keyspace, Meter, ReadView};
-use quorate_replica::{Failure, Replica};
+use quorate_replica::{Failure, LOG_AHEAD_MS_MAX, Replica};
 use quorate_resp::parse_integer;
 
 use super::count;
@@ -60,9 +60,27 @@ async fn barrier(log: &Replica) -> Result<(), CommandError> {
     Call::write(log, 0, &[b"PING"]).answer().await.map(drop)
 }
 
+/// Refuses a command that cannot work until the clock has reached `time_ms`, if that takes long.
+pub(super) fn check_not_ahead(node: &Node, time_ms: u64) -> Result<(), CommandError> {
+    let ahead_ms = time_ms.saturating_sub(node.now_ms());
+    if ahead_ms <= LOG_AHEAD_MS_MAX {
+        return Ok(());
+    }
+    Err(CommandError::new(format!(
+        "ERR the log's time is {} s ahead of the clock: see the runbook \"Wrong clock\"",
+        ahead_ms / 1000
+    )))
+}
+
 /// Waits until no further change of a log can have a time up to `time_ms` (R177, R178).
 async fn pass(node: &Node, log: &Replica, time_ms: u64) -> Result<(), CommandError> {
-    while log.with_keyspace(Keyspace::time_ms) <= time_ms {
+    loop {
+        // While the log's time stands still, it does not tell which writes precede a moment.
+        let log_ms = log.with_keyspace(Keyspace::time_ms);
+        check_not_ahead(node, log_ms.max(time_ms))?;
+        if log_ms > time_ms {
+            break;
+        }
         clock::sleep(Duration::from_millis((time_ms + 1).saturating_sub(node.now_ms()))).await;
         barrier(log).await?;
     }

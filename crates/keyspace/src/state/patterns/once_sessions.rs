@@ -161,6 +161,11 @@ impl OnceSessions {
         }
     }
 
+    /// Whether a request has a recorded result. This does not count as a use of its session.
+    pub(crate) fn has_result(&self, token: u64, n: u64) -> bool {
+        self.by_token.get(&token).is_some_and(|session| session.done.get(n).is_some())
+    }
+
     /// Returns the time that it replaces, or `None` if there is no such session.
     fn set_last_use(&mut self, token: u64, now_ms: u64) -> Option<u64> {
         let session = self.by_token.get_mut(&token)?;
@@ -172,6 +177,13 @@ impl OnceSessions {
             self.by_owner.insert((session.owner, now_ms, token));
         }
         Some(last_ms)
+    }
+
+    /// Dates every later use to `now_ms`, so that idle sessions end after the log's time was set back.
+    pub(crate) fn reset_time(&mut self, now_ms: u64) {
+        for (_, token) in Vec::from_iter(self.by_use.range((now_ms, 0)..).copied()) {
+            self.set_last_use(token, now_ms);
+        }
     }
 
     /// Stores a result, and forgets those that leave the window.
