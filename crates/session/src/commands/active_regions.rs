@@ -8,6 +8,7 @@ use quorate_keyspace::regions::{Change, LAST_UNKNOWN, NewRegion, Regions, Reques
 use quorate_keyspace::{Catalog, CommandError, Keyspace, Reply};
 use quorate_resp::Value;
 
+use super::snapshot::check_not_ahead;
 use crate::node::Node;
 use crate::regions::identity::{ANY_REGION, Membership};
 use crate::regions::link::{Link, secret};
@@ -132,6 +133,8 @@ pub(super) async fn join(node: &Node, addresses: &[String], is_forced: bool) -> 
             break;
         }
     }
+    // The copy does not lower the log's time, so the other regions would not apply this one's writes (R162).
+    check_not_ahead(node, node.replica.with_keyspace(Keyspace::time_ms))?;
     node.replica.with_keyspace(Keyspace::check_may_join)?;
     let failed = |error: std::io::Error| {
         let text = error.to_string();
