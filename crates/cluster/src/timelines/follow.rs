@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
-use quorate_env::{Instant, clock, wall_ms};
+use quorate_env::{Instant, clock};
 use quorate_inject::inject;
-use quorate_keyspace::fork_term_at;
 use quorate_replica::{Announcement, Identity, Lineage, NodeReport, RaftView, Timeline, Transition};
 use tokio::task::JoinSet;
 
@@ -22,18 +21,13 @@ const TAKEOVER_INTERVAL: Duration = Duration::from_millis(50);
 /// A former member's address that refuses the handshake may belong to another cluster by now, so it is tried
 /// only this often.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(60);
-/// For this long after a fork, the nodes call the addresses of former members.
-const FORMER_MEMBERS_MS: u64 = 30 * 86_400_000;
+/// Once a node has run on one timeline for this long, it calls all former members at that interval too. It
+/// never stops, because only a wall clock could tell the age of a fork.
+const SETTLED_TIME: Duration = Duration::from_secs(30 * 86_400);
 /// A node stores no further address of a former member once it has this many.
 const FORMER_ADDRESSES_MAX: usize = 128;
 /// A node remembers this many callers that its log does not list.
 const UNLISTED_MAX: usize = 64;
-
-/// The addresses at which nodes of earlier timelines may return.
-pub(super) fn former_addresses(own: &Timeline) -> impl Iterator<Item = String> {
-    let is_recent = own.rank() >= fork_term_at(wall_ms().saturating_sub(FORMER_MEMBERS_MS));
-    own.lineage.addresses.iter().filter(move |_| is_recent).cloned()
-}
 
 /// What a node needs to know of itself in order to choose a [`Transition`].
 pub(super) struct OwnLog {
@@ -227,6 +221,8 @@ impl Cluster {
         let mut calls = JoinSet::new();
         // When each address may be called again. `None` while a call is in flight.
         let mut due = BTreeMap::<String, Option<Instant>>::new();
+        let mut rank = 0;
+        let mut rank_since = Instant::now();
         loop {
             let view = self.consensus().view();
             let recorded = self.record_progress(&view);
@@ -235,15 +231,21 @@ impl Cluster {
                 tracing::error!(%error, "cannot store the timeline of this node");
             }
 
-            // Each address has at most one call in flight, and a silent one delays no other.
             let own = self.consensus().identity().timeline();
+            if own.rank() != rank {
+                rank = own.rank();
+                rank_since = Instant::now();
+            }
+            let is_settled = rank_since.elapsed() > SETTLED_TIME && self.can_serve_reads();
+
+            // Each address has at most one call in flight, and a silent one delays no other.
             while let Some(call) = calls.try_join_next() {
                 due.extend(call);
             }
             due.retain(|_, due| due.is_none_or(|at| at > Instant::now()));
             for bus in self.addresses_to_call(&own, &view) {
                 if let Entry::Vacant(entry) = due.entry(bus.clone()) {
-                    calls.spawn(self.clone().call(bus));
+                    calls.spawn(self.clone().call(bus, is_settled));
                     entry.insert(None);
                 }
             }
@@ -256,29 +258,28 @@ impl Cluster {
     }
 
     /// Exchanges timelines with a node. Returns its address, and when it may be called again.
-    async fn call(self, bus: String) -> (String, Option<Instant>) {
+    async fn call(self, bus: String, is_settled: bool) -> (String, Option<Instant>) {
         let answer = self.inner.announce_to(&bus, REQUEST_TIMEOUT).await;
         let mut is_refused = answer.is_err_and(|error| error.kind() == io::ErrorKind::Other);
 
         // A former member has missed each later change of the secret, and must still be fenced.
-        if is_refused && former_addresses(&self.consensus().identity().timeline()).any(|former| former == bus)
-        {
+        if is_refused && self.consensus().identity().timeline().lineage.addresses.contains(&bus) {
             let client = self.consensus().timeline_client();
             let sent =
                 client.announce_with_retired_secret(&self.inner.timelines.bus, &bus, REQUEST_TIMEOUT).await;
             is_refused = !sent.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
         }
 
-        let is_stranger =
-            is_refused && !self.inner.is_member_address(&bus) && !self.inner.timelines.hints.contains(&bus);
-        let pause = if is_stranger { REFUSED_INTERVAL } else { Duration::ZERO };
+        let is_expected = self.inner.is_member_address(&bus) || self.inner.timelines.hints.contains(&bus);
+        let pause =
+            if !is_expected && (is_refused || is_settled) { REFUSED_INTERVAL } else { Duration::ZERO };
         (bus, Some(Instant::now() + pause))
     }
 
     /// The addresses at which a node may be on another timeline.
     fn addresses_to_call(&self, own: &Timeline, view: &RaftView) -> BTreeSet<String> {
         let members = view.members.values().map(|member| member.bus.clone());
-        let mut addresses = BTreeSet::from_iter(former_addresses(own).chain(members));
+        let mut addresses = BTreeSet::from_iter(own.lineage.addresses.iter().cloned().chain(members));
 
         if self.can_serve_reads() && !own.is_detached() {
             let members = self.liveness().members;

@@ -16,7 +16,7 @@ use quorate_log::{ShardId, stored_generation};
 use quorate_replica::recovery::rewind::{list_lost_writes, rewind};
 use quorate_replica::{Announcement, Identity, Secret, Timeline, TimelineClient, Transition};
 
-use super::follow::{OwnLog, choose, former_addresses, learn_lineage, stop_for_good};
+use super::follow::{OwnLog, choose, learn_lineage, stop_for_good};
 use super::{Fenced, INTERVAL, REQUEST_TIMEOUT, Superseded, Timelines};
 
 /// A node that has not started Raft.
@@ -166,7 +166,7 @@ impl StartingNode<'_> {
             !members.is_empty() || own.is_fenced || (log.is_empty && !self.identity.is_founder());
 
         let mut addresses = members.clone();
-        addresses.extend(former_addresses(own));
+        addresses.extend(own.lineage.addresses.iter().cloned());
         if uses_hints {
             addresses.extend(self.timelines.hints.iter().cloned());
         }
