@@ -89,6 +89,8 @@ bugs! {
     HeartbeatWaitsForLargeWrite,
     /// A follower whose disk hangs acknowledges heartbeats.
     StalledDiskKeepsQuorum,
+    /// A leader whose disk hangs keeps leading.
+    HangingDiskKeepsLeading,
     /// A snapshot is renamed to its final name before the log entries it covers are durable.
     SnapshotBeforeLog,
     /// A snapshot found at startup is assumed durable, although the previous process may have died before it
@@ -557,6 +559,8 @@ ExpiryInvalidatedLate,
     FencedRegionElects,
     /// The primary region serves without a lease from the standby or the arbiter (R176).
     RegionLeaseIgnored,
+    /// A claim at the arbiter does not wait out the lease on the claimant's own clock (R176).
+    ClaimIgnoresLease,
     /// An automatic takeover ignores `region-loss-max` (R159).
     TakeoverIgnoresLag,
     /// Log compaction ignores what the standby region lacks (R192).

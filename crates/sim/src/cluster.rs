@@ -106,6 +106,9 @@ pub struct SimCluster {
     is_bootstrapped: bool,
 }
 
+/// The number of the arbiter's machine.
+const ARBITER: usize = 200;
+
 /// A node of the cluster: its machine, and the process on it, if one runs.
 struct Machine {
     id: NodeId,
@@ -125,7 +128,11 @@ struct Machine {
 
 impl Machine {
     fn new(world: &mut World, n: usize) -> Self {
-        let id = world.add_node(&format!("n{n}"), ip(n));
+        Self::with_id(world.add_node(&format!("n{n}"), ip(n)), n)
+    }
+
+    /// A machine that the world already has.
+    fn with_id(id: NodeId, n: usize) -> Self {
         Self {
             id,
             node: Rc::default(),
@@ -347,12 +354,18 @@ impl SimCluster {
 
     /// Starts a second cluster of one node, at `n200:6379`. Returns its machine.
     pub fn start_arbiter(&mut self) -> NodeId {
-        const N: usize = 200;
-        let (mut machine, config) = (Machine::new(&mut self.world, N), Config::default());
+        let id = Machine::new(&mut self.world, ARBITER).id;
+        self.restart_arbiter(id);
+        id
+    }
+
+    /// Starts the arbiter on its machine, after killing the process that runs there.
+    pub fn restart_arbiter(&mut self, id: NodeId) {
+        self.world.crash(id);
+        let config = Config::default();
         config.set_at_start("protected-mode", "no").expect("the parameter exists");
         config.set_at_start("segment-size", "1mb").expect("the parameter exists");
-        machine.start(&mut self.world, N, Vec::new(), config);
-        machine.id
+        Machine::with_id(id, ARBITER).start(&mut self.world, ARBITER, Vec::new(), config);
     }
 
     fn others(&self, n: usize) -> Vec<String> {

@@ -247,6 +247,7 @@ subjects! {
         Bug::TakeoverReusesTokens | Bug::TakeoverLeavesLinkOpen | Bug::RegionLeaseIgnored => {
             Promise::OneWriter
         }
+        Bug::ClaimIgnoresLease => Promise::OneWriter,
         // A leader would overwrite the committed entries of another.
         Bug::FencedRegionElects => Promise::OneWriter,
         Bug::BacklogPurged | Bug::RecoveringFormerVoterWaits => Promise::Heals,

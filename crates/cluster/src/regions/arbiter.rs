@@ -1,8 +1,13 @@
 //! The client of the arbiter: another Quorate cluster, which decides whether the primary region serves or the
 //! standby takes over.
 //!
-//! For each cluster it stores a lease with a TTL, and a hash with the latest timeline, the region that has
-//! claimed it, the last lag, the last entry that both regions have stored, and the removed nodes.
+//! For each cluster it stores a hash with the latest timeline, the region that has claimed it, the last lag,
+//! the last entry that both regions have stored, and the removed nodes.
+//!
+//! The arbiter's clock decides nothing (R176). A node that misses the leader marks the record, and each
+//! renewal erases the mark. A claim needs a mark that the node has seen for a whole lease on its own
+//! monotonic clock.
+//!
 //! The Lua files in `arbiter` describe the arguments of each script.
 
 use std::io;
@@ -17,17 +22,27 @@ use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{LEASE, names};
-use crate::membership::Inner;
+use crate::membership::{Cluster, Inner};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLY_BYTES_MAX: usize = 4096;
-/// The arbiter's lease is longer than the leader assumes, because the arbiter's log time may step.
-const LEASE_MARGIN: Duration = Duration::from_millis(500);
+/// Released binaries claim once a key with a TTL has expired. It lives this much longer than the lease.
+const TTL_MARGIN: Duration = Duration::from_millis(500);
+/// A node watches the lease once the leader has been silent for this long, and then at this interval. So the
+/// wait for the arbiter's lease overlaps that for the standby's.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+/// After this much silence, a node watches at the longer interval.
+const LONG_SILENCE: Duration = Duration::from_secs(60);
+const LONG_WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a recovery waits for the lease of a lost leader, which renews it until it misses its majority.
+const RECOVERY_WAIT_MAX: Duration = LEASE.saturating_add(Duration::from_secs(2));
 
 /// Renews the lease.
 const RENEW: &[u8] = embed_lua!(Lines, "arbiter/renew.lua");
 /// Reads the last entry that both regions have stored.
 const STORED: &[u8] = embed_lua!(Lines, "arbiter/stored.lua");
+/// Marks the record until the next renewal.
+const WATCH: &[u8] = embed_lua!(Lines, "arbiter/watch.lua");
 /// Claims the record for a fork.
 const CLAIM: &[u8] = embed_lua!(Lines, "arbiter/claim.lua");
 /// Confirms that a region is the primary, and may record the removal of a node.
@@ -35,6 +50,13 @@ const CONFIRM: &[u8] = embed_lua!(Lines, "arbiter/confirm.lua");
 
 /// The refusal of a claim that another node of the region may still make.
 pub(super) const WAS_REMOVED: &str = "this node was removed from the cluster";
+
+/// A mark in the arbiter's record. While it stays, the arbiter has granted no lease since `seen`.
+pub(super) struct Mark {
+    text: String,
+    /// When the first reply with this mark arrived.
+    seen: Instant,
+}
 
 /// The result of a script that returns 0 or a reason.
 fn granted(reply: &Value) -> Result<(), String> {
@@ -60,6 +82,25 @@ fn no_answer(why: String) -> String {
     format!("the arbiter does not answer: {why}")
 }
 
+impl Cluster {
+    /// Watches the lease at the arbiter while the leader is silent. Runs as long as the node.
+    pub(super) async fn watch_lease_when_silent(self) {
+        loop {
+            let silence = self.inner.regions.heard().report_at.elapsed();
+            if silence < WATCH_INTERVAL {
+                clock::sleep(WATCH_INTERVAL - silence).await;
+                continue;
+            }
+
+            if self.has_two_regions() {
+                // The claim reports an arbiter that does not answer.
+                let _unanswered = self.inner.watch_lease().await;
+            }
+            clock::sleep(if silence < LONG_SILENCE { WATCH_INTERVAL } else { LONG_WATCH_INTERVAL }).await;
+        }
+    }
+}
+
 impl Inner {
     /// Called before a node is removed. A standby node that never learns of its removal must not take over. A
     /// region that the standby has deposed must not remove it, because it would then need no lease (R197).
@@ -80,7 +121,7 @@ impl Inner {
         failed_claim: u64,
         stored: u64,
     ) -> Result<Option<u64>, String> {
-        let ttl = (LEASE + LEASE_MARGIN).as_millis();
+        let ttl = (LEASE + TTL_MARGIN).as_millis();
         let args = [lag_ms.to_string(), failed_claim.to_string(), ttl.to_string(), stored.to_string()];
         let reply = self.run_at_arbiter(RENEW, &args).await?;
 
@@ -93,6 +134,30 @@ impl Inner {
         let reply = self.run_at_arbiter(STORED, &[]).await.ok()?;
         let (timeline, index) = reply.as_str()?.split_once(' ')?;
         Some((timeline.parse().ok()?, index.parse().ok()?))
+    }
+
+    /// Marks the arbiter's record unless it has a mark, and notes since when this node has seen that one.
+    async fn watch_lease(&self) -> Result<(), String> {
+        let unique = format!("{} {}", self.consensus().identity().node_id(), Instant::now().as_nanos());
+        let reply = self.run_at_arbiter(WATCH, &[unique]).await?;
+        let text = reply.as_str().ok_or("its reply is not a text")?;
+
+        let mut heard = self.regions.heard();
+        if heard.mark.as_ref().is_none_or(|mark| mark.text != text) {
+            heard.mark = Some(Mark { text: text.to_owned(), seen: Instant::now() });
+        }
+        Ok(())
+    }
+
+    /// The mark that this node has seen for a whole lease, or an empty text. The leader counts its lease from
+    /// before the mark, and shortens it by the drift of the clocks (R3).
+    fn expired_mark(&self) -> String {
+        let has_expired = |mark: &&Mark| {
+            inject!(ClaimIgnoresLease => return true);
+            mark.seen.elapsed() >= LEASE
+        };
+        let heard = self.regions.heard();
+        heard.mark.as_ref().filter(has_expired).map(|mark| mark.text.clone()).unwrap_or_default()
     }
 
     /// Claims the record for the takeover with this term. From then on the other region cannot renew its
@@ -108,6 +173,7 @@ impl Inner {
             term.to_string(),
             lag_max.map(|lag| lag.as_millis().to_string()).unwrap_or_default(),
             self.consensus().identity().node_id().to_string(),
+            self.expired_mark(),
         ];
         granted(&self.run_at_arbiter(CLAIM, &args).await.map_err(no_answer)?)
     }
@@ -130,16 +196,18 @@ impl Inner {
                 return Ok(term);
             }
 
-            let args = [
-                term.to_string(),
-                String::new(),
-                consensus.identity().node_id().to_string(),
-                " recovery".to_owned(),
-            ];
-            match granted_unless_refused(self.run_at_arbiter(CLAIM, &args).await) {
-                // The lease of a lost leader ends within this time. One that lasts longer is being renewed.
-                Err(why) if why.contains("has a lease") && began.elapsed() < LEASE + 2 * LEASE_MARGIN => {
-                    clock::sleep(LEASE_MARGIN).await
+            // This node may still hear from a leader, and then nothing else watches the lease.
+            let answer = async {
+                self.watch_lease().await?;
+                let node = consensus.identity().node_id().to_string();
+                let args =
+                    [term.to_string(), String::new(), node, self.expired_mark(), " recovery".to_owned()];
+                self.run_at_arbiter(CLAIM, &args).await
+            };
+            match granted_unless_refused(answer.await) {
+                // A lease that lasts longer is being renewed.
+                Err(why) if why.contains("has a lease") && began.elapsed() < RECOVERY_WAIT_MAX => {
+                    clock::sleep(WATCH_INTERVAL).await
                 }
                 result => return result.map(|()| term),
             }
@@ -220,12 +288,8 @@ mod tests {
 
     #[test]
     fn scripts_keep_their_released_bytes() {
-        let pinned = [
-            (RENEW, "8a8de058cd1d744d"),
-            (STORED, "3451a84f4a2542ad"),
-            (CLAIM, "8e78364bc5032dbf"),
-            (CONFIRM, "5b9ae66280397b6c"),
-        ];
+        let pinned =
+            [(RENEW, "8a8de058cd1d744d"), (STORED, "3451a84f4a2542ad"), (CONFIRM, "5b9ae66280397b6c")];
         for (script, digest) in pinned {
             assert_eq!(hex::encode(&Sha256::digest(script)[..8]), digest, "{}", script.escape_ascii());
         }

@@ -6,12 +6,14 @@
 //! | module | contents |
 //! |---|---|
 //! | `monitor` | the leader's reports, the backlog, and the lease of the primary region |
+//! | `lag` | measures the lag of the standby |
 //! | `wait` | `QUORATE REGION WAIT`: confirms that the standby has an entry on disk |
 //! | `switchover` | makes the standby the primary without loss; removes a region |
 //! | `takeover` | makes the standby the primary when the primary is gone |
 //! | `arbiter` | the client of the arbiter |
 
 mod arbiter;
+mod lag;
 mod monitor;
 mod switchover;
 mod takeover;
@@ -29,6 +31,8 @@ use quorate_replica::{
     Member, NodeId, Outcome, RaftView, RegionRequest, RegionResponse, Role, StandbyReport,
 };
 
+use self::arbiter::Mark;
+use self::lag::Moment;
 use crate::config::Config;
 use crate::membership::{Cluster, Inner};
 
@@ -88,13 +92,23 @@ struct Heard {
     report: Option<StandbyReport>,
     /// When that report arrived, or else when this node started.
     report_at: Instant,
+    /// How long that report was under way, by the clocks of the two nodes. It only ever adds to a lag.
+    transit_ms: u64,
+    /// The last mark that this node has seen in the arbiter's record.
+    mark: Option<Mark>,
     /// When this node last promised a takeover, or else when it started.
     promised_at: Instant,
 }
 
 impl Regions {
     pub(crate) fn new(env: Env, config: Config) -> Self {
-        let heard = Heard { report: None, report_at: Instant::now(), promised_at: Instant::now() };
+        let heard = Heard {
+            report: None,
+            report_at: Instant::now(),
+            transit_ms: 0,
+            mark: None,
+            promised_at: Instant::now(),
+        };
         Self { env, config, heard: Mutex::new(heard), takeover_lock: Default::default() }
     }
 
@@ -114,6 +128,18 @@ impl Regions {
     /// The leader's last report, if it is about this region.
     fn report_on(&self, region: &str) -> Option<StandbyReport> {
         self.heard().report.clone().filter(|report| report.region == region)
+    }
+
+    /// The moments before which `region` has stored and has applied all writes, by the leader's last report.
+    fn progress_of(&self, region: &str) -> [Option<Moment>; 2] {
+        let heard = self.heard();
+        let Some(report) = heard.report.as_ref().filter(|report| report.region == region) else {
+            return [None; 2];
+        };
+        [report.stored_until_ms, report.applied_until_ms].map(|until_ms| {
+            let before_ms = report.age_ms(until_ms)?.saturating_add(heard.transit_ms);
+            Some(Moment { seen: heard.report_at, before_ms })
+        })
     }
 }
 
@@ -284,6 +310,7 @@ impl Cluster {
         if self.inner.regions.has_arbiter() {
             // The node starts with an expired lease, because the other region may have taken over.
             self.consensus().set_region_lease(Some(Instant::now()));
+            tokio::spawn(self.clone().watch_lease_when_silent());
             tokio::spawn(self.clone().take_over_when_silent());
         }
         tokio::spawn(self.clone().monitor_regions());
@@ -300,20 +327,20 @@ impl Cluster {
     pub fn regions(&self) -> Vec<RegionStatus> {
         let view = self.consensus().view();
         let liveness = self.liveness();
-        let now_ms = self.consensus().clock().now_ms();
-        let lag = |until_ms: u64| (until_ms > 0).then(|| now_ms.saturating_sub(until_ms));
+        let lag = |moment: Option<Moment>| moment.map(|moment| moment.age_ms(Instant::now()));
 
         let status = |name: &str| {
             let nodes = liveness.members.values().filter(|node| node.member.region == name);
             let is_primary = standby_name(&view) != Some(name);
             let report = self.inner.regions.report_on(name).filter(|_| !is_primary);
+            let [stored, applied] = if is_primary { [None; 2] } else { self.inner.regions.progress_of(name) };
             RegionStatus {
                 name: name.to_owned(),
                 is_primary,
                 nodes: nodes.clone().count(),
                 reachable: nodes.filter(|node| node.is_up()).count(),
-                stored_ms: report.as_ref().and_then(|report| lag(report.stored_until_ms)),
-                applied_ms: report.as_ref().and_then(|report| lag(report.applied_until_ms)),
+                stored_ms: lag(stored),
+                applied_ms: lag(applied),
                 at_risk: report.as_ref().filter(|report| report.stored > 0).map(|report| report.at_risk),
                 backlog_bytes: report.map(|report| report.backlog_bytes),
             }

@@ -12,6 +12,7 @@ use quorate_replica::dropped::{copies, lost_write_files};
 use quorate_replica::{NodeId, RaftView, RegionRequest, RegionResponse, StandbyReport};
 use tokio::task::JoinSet;
 
+use super::lag::LagMeter;
 use super::{ATTEMPT_TIMEOUT, LEASE, data_nodes, names, of_majority, standby_name};
 use crate::membership::{Cluster, Inner};
 
@@ -75,6 +76,13 @@ struct Acknowledged {
     has_arbiter: bool,
 }
 
+/// The leader's measurement of a standby region.
+struct Lag {
+    region: String,
+    stored: LagMeter,
+    applied: LagMeter,
+}
+
 /// The state of the monitor task.
 struct Monitor {
     cluster: Cluster,
@@ -84,6 +92,8 @@ struct Monitor {
     /// The number of unanswered reports of each member.
     in_flight: BTreeMap<NodeId, usize>,
     acknowledged: BTreeMap<NodeId, Acknowledged>,
+    /// `None` unless this node leads and there is a standby.
+    lag: Option<Lag>,
     lease_until: Instant,
     next_report: Instant,
     next_renewal: Instant,
@@ -103,6 +113,7 @@ impl Monitor {
             silent: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
+            lag: None,
             lease_until: now,
             next_report: now,
             next_renewal: now,
@@ -161,6 +172,10 @@ impl Monitor {
                 self.renew(sent);
             }
             Answer::Arbiter { claim: Ok(Some(term)), .. } => {
+                // A released binary may have claimed too early, by the arbiter's clock. A standby that still
+                // follows this leader renews the lease before Raft learns of this.
+                self.lease_until = self.lease_until.min(Instant::now());
+
                 let known = self.claim.filter(|claim| claim.term == term);
                 self.claim = known.or(Some(Claim { term, seen: Instant::now() }));
                 self.arbiter_error = Some("it has allowed the standby region to take over".to_owned());
@@ -174,13 +189,11 @@ impl Monitor {
     }
 
     /// On the leader: how far the standby `region` has got.
-    fn report(&self, view: &RaftView, region: &str) -> StandbyReport {
-        let consensus = self.cluster.consensus();
+    fn report(&mut self, view: &RaftView, region: &str) -> StandbyReport {
         // A new leader knows nothing of a node that has not answered it yet, so no position falls below that
         // of the last report.
         let last = self.cluster.inner.regions.report_on(region).unwrap_or_default();
         let nodes = data_nodes(view, region);
-        let time_ms = consensus.clock().now_ms();
 
         // What a majority of the data nodes has stored survives a takeover.
         let matched = |id: NodeId| view.matched.get(&id).copied().unwrap_or(0);
@@ -191,21 +204,34 @@ impl Monitor {
         let members = view.members.iter().filter(|(_, member)| member.region == region);
         let stored_by_all = members.map(|(id, _)| matched(*id)).min().unwrap_or(0).max(last.stored_by_all);
 
-        let until_ms = |index: u64| match consensus.first_time_in(index + 1, view.committed) {
-            Ok(first_missing_ms) if index > 0 => first_missing_ms.unwrap_or(time_ms),
-            // The time of the last report stays, which overstates the lag.
-            _ => 0,
-        };
+        let [stored_ms, applied_ms] = self.measure_lag(view, region, stored, applied.unwrap_or(0));
+
+        // The message has each lag as the difference of two times.
+        let time_ms = self.cluster.consensus().clock().now_ms();
+        let until_ms = |lag_ms: Option<u64>| lag_ms.map_or(0, |lag_ms| time_ms.saturating_sub(lag_ms));
         StandbyReport {
             region: region.to_owned(),
             time_ms,
             stored,
             stored_by_all,
-            stored_until_ms: until_ms(stored).max(last.stored_until_ms),
-            applied_until_ms: until_ms(applied.unwrap_or(0)).max(last.applied_until_ms),
+            stored_until_ms: until_ms(stored_ms),
+            applied_until_ms: until_ms(applied_ms),
             at_risk: view.committed.saturating_sub(stored),
             backlog_bytes: self.log_bytes_after(view, stored_by_all),
         }
+    }
+
+    /// The lags, in milliseconds, of a standby `region` that has stored and applied up to these indexes.
+    fn measure_lag(&mut self, view: &RaftView, region: &str, stored: u64, applied: u64) -> [Option<u64>; 2] {
+        self.lag.take_if(|lag| lag.region != region);
+        let lag = self.lag.get_or_insert_with(|| {
+            let [stored, applied] = self.cluster.inner.regions.progress_of(region).map(LagMeter::new);
+            Lag { region: region.to_owned(), stored, applied }
+        });
+
+        // The commit index of a new leader may lack acknowledged writes. Its log has them all.
+        let now = Instant::now();
+        [lag.stored.measure_ms(now, view.last, stored), lag.applied.measure_ms(now, view.last, applied)]
     }
 
     /// Estimates the size of the retained entries after `index` from the mean size of an entry.
@@ -332,6 +358,8 @@ impl Monitor {
         let leads = has_two && self.is_working_leader(&view);
         if leads {
             self.send(&view);
+        } else {
+            self.lag = None;
         }
 
         self.update_lease(&view, has_two);
@@ -435,6 +463,8 @@ impl Cluster {
 impl Inner {
     /// Records the leader's report. The answer grants a lease, during which this node promises no takeover.
     pub(super) fn receive_report(&self, report: StandbyReport) -> RegionResponse {
+        let transit_ms = self.consensus().clock().now_ms().saturating_sub(report.time_ms);
+
         // A promise takes this lock too, so none is given between the check and the grant.
         let mut heard = self.regions.heard();
         if self.consensus().identity().timeline().is_detached() {
@@ -443,6 +473,7 @@ impl Inner {
 
         heard.report = Some(report);
         heard.report_at = Instant::now();
+        heard.transit_ms = transit_ms;
         RegionResponse::Reported {
             applied: self.consensus().own_probe().applied,
             has_arbiter: self.regions.has_arbiter(),

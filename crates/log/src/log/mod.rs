@@ -259,13 +259,6 @@ impl Log {
         })
     }
 
-    /// The bytes that reading one entry would fetch from the disk: 0 if it is cached or missing.
-    pub fn uncached_bytes(&self, shard: ShardId, index: u64) -> u64 {
-        let state = self.shared.state();
-        let log = state.shards.get(&shard).filter(|log| log.cached(index).is_none());
-        log.and_then(|log| log.location(index)).map_or(0, |location| location.size())
-    }
-
     /// Reports that the entries below `index` have been handed to apply. Until then they stay cached, up to 4
     /// times [`Options::cache_bytes`](crate::Options::cache_bytes), because they will be read again. If this
     /// is never called, all entries count as released.

@@ -8,18 +8,14 @@ use std::time::Duration;
 
 use quorate_env::Instant;
 use quorate_inject::inject;
-use quorate_keyspace::batch::parse_header;
 use quorate_log::{Log, ShardId};
 
 use super::consensus::Consensus;
-use crate::codec::EntryKind;
 use crate::identity::timeline::Ancestry;
 use crate::transport::messages::{Request, Response};
 use crate::transport::regions::{RegionRequest, RegionResponse};
 use crate::types::NodeId;
 
-/// The search for an entry with a timestamp gives up after this many entries without one.
-const BLANK_ENTRIES_MAX: u64 = 64;
 /// The end of the lease of a leader that needs none.
 const UNLIMITED: u64 = u64::MAX;
 
@@ -110,29 +106,6 @@ impl Consensus {
     /// it. `None` ends the retention.
     pub fn retain_backlog_after(&self, index: Option<u64>) {
         self.snapshots.retain_base_for(index);
-    }
-
-    /// The timestamp of the first batch in `from..=to`. `Ok(None)` if there is none.
-    ///
-    /// # Errors
-    /// If the log no longer has these entries, or if reading one would delay heartbeats (R20).
-    pub fn first_time_in(&self, from: u64, to: u64) -> io::Result<Option<u64>> {
-        const READ_BYTES_MAX: u64 = 4 << 20;
-        for index in (from..=to).take(BLANK_ENTRIES_MAX as usize) {
-            if self.log.uncached_bytes(self.shard(), index) > READ_BYTES_MAX {
-                return Err(io::ErrorKind::WouldBlock.into());
-            }
-            let entry =
-                self.log.read(self.shard(), index..index + 1, 1)?.pop().ok_or(io::ErrorKind::NotFound)?;
-            if entry.kind == EntryKind::Batch as u8
-                && let Ok(header) = parse_header(&entry.payload)
-            {
-                return Ok(Some(header.time_ms));
-            }
-        }
-
-        let has_given_up = from + BLANK_ENTRIES_MAX <= to;
-        if has_given_up { Err(io::ErrorKind::NotFound.into()) } else { Ok(None) }
     }
 }
 

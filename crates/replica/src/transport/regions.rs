@@ -18,7 +18,8 @@ pub struct StandbyReport {
     pub stored: u64,
     /// The last index that all of its nodes have stored.
     pub stored_by_all: u64,
-    /// That majority has stored all writes from before this time. 0 if it is unknown.
+    /// That majority has stored all writes from before this time. 0 if it is unknown. Only its distance
+    /// from `time_ms` is meaningful.
     pub stored_until_ms: u64,
     /// The same for the writes that a majority has applied.
     pub applied_until_ms: u64,
@@ -32,7 +33,14 @@ impl StandbyReport {
     /// How far the region's log lagged at the time of the report. The maximum if that is unknown.
     #[must_use]
     pub fn lag_ms(&self) -> u64 {
-        if self.stored_until_ms == 0 { u64::MAX } else { self.time_ms.saturating_sub(self.stored_until_ms) }
+        self.age_ms(self.stored_until_ms).unwrap_or(u64::MAX)
+    }
+
+    /// How long before the report one of its times lies. `None` if that is unknown. A released binary reports
+    /// a time in the future after its clock was set back.
+    #[must_use]
+    pub fn age_ms(&self, until_ms: u64) -> Option<u64> {
+        self.time_ms.checked_sub(until_ms).filter(|_| until_ms > 0)
     }
 }
 
@@ -161,4 +169,15 @@ pub enum RegionResponse {
     Failed(String),
     /// The node's report, after it has acted on the announcement.
     Node(Box<NodeReport>),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_after_the_report_is_an_unknown_lag() {
+        let report = |stored_until_ms| StandbyReport { time_ms: 900, stored_until_ms, ..Default::default() };
+        assert_eq!([0, 700, 900, 901].map(|ms| report(ms).lag_ms()), [u64::MAX, 200, 0, u64::MAX]);
+    }
 }

@@ -102,6 +102,44 @@ fn primary_is_isolated(seed: u64) -> Vec<Violation> {
     regions.finish()
 }
 
+/// Restarts the arbiter with a wall clock that is `ms` later.
+fn step_arbiter_clock(regions: &mut TwoRegions, ms: i64) {
+    let arbiter = regions.arbiter.expect("there is an arbiter");
+    regions.c.world().step_wall(arbiter, ms);
+    regions.c.restart_arbiter(arbiter);
+}
+
+/// The arbiter's clock jumps past the end of its lease, which outlasts that of the standby.
+fn arbiter_clock_jumps_ahead(seed: u64) -> Vec<Violation> {
+    let mut regions = start(seed, true);
+    regions.disaster(WEST, true, |r| {
+        r.cut(&EAST.1, &WEST.1);
+        r.run_for(4 * SECOND);
+        r.isolate(EAST);
+        step_arbiter_clock(r, 20_000);
+        r.run_for(14 * SECOND);
+        assert!(r.c.leader().is_some_and(|leader| leader > 3), "no automatic takeover{}", r.c.describe());
+    });
+    regions.finish()
+}
+
+/// The time of the arbiter's log stands still after the correction, so none of its keys expires.
+#[test]
+#[ignore = "extended"]
+fn an_arbiter_whose_clock_was_ahead_delays_no_takeover() {
+    let mut regions = start(0, true);
+    for ms in [7_200_000, -7_200_000] {
+        step_arbiter_clock(&mut regions, ms);
+        regions.run_for(3 * SECOND);
+    }
+    regions.disaster(WEST, true, |r| {
+        crash(r, &EAST.1);
+        r.run_for(12 * SECOND);
+        assert!(r.c.leader().is_some_and(|leader| leader > 3), "no automatic takeover{}", r.c.describe());
+    });
+    assert_eq!(regions.finish(), []);
+}
+
 /// The link is down for long, and then the primary region fails.
 fn standby_is_stale(seed: u64) -> Vec<Violation> {
     let mut regions = start(seed, true);
@@ -244,6 +282,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::TakeoverLeavesLinkOpen, late_entries, 8),
     (Bug::FencedRegionElects, returns_without_leader, 2),
     (Bug::RegionLeaseIgnored, primary_is_isolated, 1),
+    (Bug::ClaimIgnoresLease, arbiter_clock_jumps_ahead, 1),
     (Bug::TakeoverIgnoresLag, standby_is_stale, 1),
     (Bug::FormerVoterProposes, writes_during_a_switchover, 1),
     (Bug::RecoveringFormerVoterWaits, power_loss_at_the_end_of_a_switchover, 1),

@@ -8,7 +8,7 @@ use super::{log_if_asked, run};
 use crate::simulation::runbooks::violations;
 
 const SEEDS_MAX: u64 = 1000;
-const FORK_SEED: u64 = 244;
+const FORK_SEED: u64 = 250;
 
 #[allow(clippy::print_stdout, reason = "reports the seed at which the search should start")]
 fn find(bug: Bug, promise: Promise, first: u64) -> u64 {

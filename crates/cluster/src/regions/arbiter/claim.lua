@@ -1,13 +1,14 @@
 -- Claims the record for a takeover or a forced recovery. Returns 0, or why the claim is refused. The client
 -- recognizes the first two reasons by their text.
 --
--- KEYS     the record and the lease
+-- KEYS[1]  the record
 -- ARGV[1]  the timeline
 -- ARGV[2]  the region
 -- ARGV[3]  the term of the takeover
 -- ARGV[4]  the greatest lag, or nothing
 -- ARGV[5]  the node
--- ARGV[6]  for a forced recovery, a suffix to the region
+-- ARGV[6]  the mark that the node has seen for a whole lease, or nothing
+-- ARGV[7]  for a forced recovery, a suffix to the region
 
 -- A node that has followed a later timeline is a member there, so its removal was lost.
 local removed = redis.call('HMGET', KEYS[1], 'removed:' .. ARGV[5])[1]
@@ -15,11 +16,15 @@ if removed and tonumber(ARGV[1]) <= tonumber(removed:match('^on (%d+)') or ARGV[
   return 'this node was removed from the cluster'
 end
 
-if redis.call('EXISTS', KEYS[2]) == 1 then return 'the primary region has a lease from the arbiter' end
+-- A claim that no renewal has erased has already waited for the end of the lease. The TTL of the lease proves
+-- nothing, because it follows the arbiter's wall clock.
+local timeline, region, lag = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by', 'lag'))
+if not region or region == '' or (region:sub(1, 1) == '?' and region ~= ARGV[6]) then
+  return 'the primary region has a lease from the arbiter'
+end
 
 -- A region may repeat its own claim.
-local timeline, region, lag = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by', 'lag'))
-local claimant = ARGV[2] .. (ARGV[6] or '')
+local claimant = ARGV[2] .. (ARGV[7] or '')
 if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] and region ~= claimant then
   return 'the arbiter knows of a later takeover. Start the nodes that made it. If they are lost, restart these nodes without region-arbiter'
 end

@@ -1,4 +1,5 @@
--- Renews the lease of the primary region. Returns 0, or the term of the other region's claim.
+-- Renews the lease of the primary region. Returns 0, or the term of the other region's claim. It erases the
+-- mark of `watch.lua`. Only released binaries read the key of the lease.
 --
 -- KEYS     the record and the lease
 -- ARGV[1]  the timeline
