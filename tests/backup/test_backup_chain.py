@@ -146,7 +146,7 @@ def test_a_damaged_location_gives_the_state_that_it_claims_or_names_what_is_miss
             elif "reaches back to" not in text:
                 assert re.search(r"lacks the entries \d+|\.age(:| is missing)|holds no backup", text), story
                 at = ms(moment) if moment else float("inf")
-                assert verdict and ("whole:" not in report or any(begin <= at <= end for begin, end in gaps)), story
+                assert verdict and (not re.search("whole:|partial:", report) or any(begin <= at <= end for begin, end in gaps)), story
         shutil.rmtree(place)
     assert outcomes == {0, 1}
 

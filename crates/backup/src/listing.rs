@@ -80,6 +80,8 @@ pub(crate) struct Listing {
     /// Files that a head file names, but that are gone and not superseded by a newer file.
     pub(crate) missing: Vec<Name>,
     pub(crate) sizes: Vec<Sizes>,
+    /// The files that the head files name.
+    pub(crate) heads: Vec<Name>,
 }
 
 impl Listing {
@@ -89,13 +91,14 @@ impl Listing {
         for _ in 0..LIST_ATTEMPTS {
             let files = store.files()?;
             let listing = Self::from_files(&files, cluster);
-            let Heads { newest: mut missing, sizes } = listing.read_heads(store, &files, cluster)?;
+            let Heads { newest: heads, sizes } = listing.read_heads(store, &files, cluster)?;
+            let mut missing = heads.clone();
             missing.retain(|name| !listing.has_or_supersedes(name));
 
             // A file counts as lost only if a direct read does not find it either.
             match first_existing(store, &missing)? {
                 Some(name) => unlisted = name,
-                None => return Ok(Self { missing, sizes, ..listing }),
+                None => return Ok(Self { missing, sizes, heads, ..listing }),
             }
         }
         bail!(

@@ -16,6 +16,7 @@ use quorate_replica::recovery::unsafe_recovery;
 use tempfile::NamedTempFile;
 
 use crate::bucket::SCHEME;
+use crate::chain::is_log;
 use crate::compression::unpack;
 use crate::listing::Listing;
 use crate::s3::Credentials;
@@ -74,7 +75,7 @@ fn open_archive(
     options: &ReadOptions,
 ) -> anyhow::Result<RecoverySource> {
     let store = Store::open(place, options.credentials)?;
-    let Listing { files, missing, log_starts, .. } =
+    let Listing { files, missing, log_starts, mut heads, .. } =
         Listing::read(&store, one.as_ref().map(|one| &*one.cluster))?;
 
     // The missing files count too, so that a restore fails instead of silently ending before them.
@@ -85,7 +86,9 @@ fn open_archive(
     }
 
     let log_start = log_starts.into_iter().filter(|start| start.cluster == names[0].cluster).max();
+    heads.retain(|name| name.cluster == names[0].cluster);
     let found = BackupFiles {
+        heads,
         store,
         location: place.to_owned(),
         names,
@@ -182,6 +185,8 @@ struct BackupFiles {
     names: Vec<Name>,
     /// The files in `names` that only the head file mentions. A restore that needs one of them fails.
     missing: Vec<Name>,
+    /// The files that the head file names.
+    heads: Vec<Name>,
     log_start: Option<Name>,
     keys: Vec<PathBuf>,
     /// The unpacked copies of the most recently opened log file and base backup.
@@ -232,5 +237,12 @@ impl ArchiveStore for BackupFiles {
 
     fn log_start(&self) -> Option<Name> {
         self.log_start.clone()
+    }
+
+    fn has_unfinished_upload(&self) -> bool {
+        let Some(head_time) = self.heads.iter().map(|name| &name.time).max() else { return false };
+        let is_covered =
+            |log: &Name| self.heads.iter().any(|it| it.shard == log.shard && it.last >= log.last);
+        self.names.iter().any(|name| is_log(name) && name.time >= *head_time && !is_covered(name))
     }
 }

@@ -154,9 +154,13 @@ fn list_dir(dir: &Path) -> io::Result<Vec<(String, u64)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        // A file may be removed concurrently.
-        if let (Ok(file), Ok(about)) = (entry.file_name().into_string(), entry.metadata()) {
-            found.push((file, about.len()));
+        // The name of a backup is valid UTF-8.
+        let Ok(file) = entry.file_name().into_string() else { continue };
+        match entry.metadata() {
+            Ok(about) => found.push((file, about.len())),
+            // Another process has removed it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(io::Error::new(error.kind(), format!("{file}: {error}"))),
         }
     }
     Ok(found)

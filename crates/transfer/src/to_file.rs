@@ -115,7 +115,8 @@ fn without_modules(mut file: NamedTempFile, dir: &Path) -> anyhow::Result<NamedT
 fn export_backup(from: &str, command: &Export, out: &mut (impl Write + Seek)) -> anyhow::Result<()> {
     let env = quorate_env::real::env().context("cannot start the disk threads")?;
     let from = location::open(&env, from, &command.read)?;
-    let mut state = point_in_time::state_at(&env, from, RecoveryTarget::Newest)?;
+    let mut note = |remark| drop(writeln!(std::io::stderr(), "quorate: {remark}"));
+    let mut state = point_in_time::state_at_with_notes(&env, from, RecoveryTarget::Newest, &mut note)?;
     let (mut file, mut is_done) = (RdbFile::new(&state), false);
     state.psync_source().begin_full_sync(0);
     while !is_done {

@@ -18,9 +18,13 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const PIPELINE_BYTES: usize = 1 << 20;
 /// A pipeline is also sent when it reaches this number of keys.
 const PIPELINE_KEYS: usize = 1000;
+/// The default of `proto-max-bulk-len`, for a user who may not read that parameter.
+const BULK_BYTES_DEFAULT: usize = 512 << 20;
 /// The positions of the key and of the payload in a `RESTORE` command.
 const KEY: usize = 1;
 const PAYLOAD: usize = 3;
+/// The first byte of the payload of a string.
+const STRING_TYPE: u8 = 0;
 /// The error reply of a cluster that does not support the type of a payload.
 const UNKNOWN_TYPE: &str = "ERR Bad data format";
 
@@ -33,6 +37,8 @@ struct Counts {
     failed: usize,
     /// Unexpired locks, which are never restored.
     locks: usize,
+    /// The strings and the queues of cache origins, which are restored only by their exact names.
+    of_origins: usize,
     /// The error of the first key that failed.
     first_error: Option<String>,
 }
@@ -43,11 +49,33 @@ struct Target {
     commands: Vec<Vec<Vec<u8>>>,
     bytes: usize,
     counts: Counts,
+    /// The prefixes of the keys in database 0 whose writes the cluster sends to an origin.
+    origins: Vec<String>,
+    /// A longer argument makes the node close the connection.
+    bulk_bytes_max: usize,
 }
 
 impl Target {
+    /// Whether an origin would get an old value if this key were restored.
+    fn would_reach_origin(&self, db: usize, key: &[u8], payload: &[u8]) -> bool {
+        let is_sent = |prefix: &String| {
+            let is_queue = key.strip_prefix(b"origin:") == Some(prefix.as_bytes());
+            is_queue || (key.starts_with(prefix.as_bytes()) && payload.first() == Some(&STRING_TYPE))
+        };
+        db == 0 && self.origins.iter().any(is_sent)
+    }
+
     /// Adds a key to the pipeline, and sends that if it is full.
     fn add(&mut self, key: &[u8], expire_at_ms: u64, value: Vec<u8>) -> io::Result<()> {
+        if value.len().max(key.len()) > self.bulk_bytes_max {
+            self.counts.failed += 1;
+            self.counts.first_error.get_or_insert_with(|| {
+                let name = key[..key.len().min(100)].escape_ascii();
+                format!("\"{name}\" has {} bytes: raise proto-max-bulk-len", value.len().max(key.len()))
+            });
+            return Ok(());
+        }
+
         self.bytes += key.len() + value.len();
         // No REPLACE: an existing key is newer than the backup.
         let words = [b"RESTORE", key, expire_at_ms.to_string().as_bytes()].map(<[u8]>::to_vec);
@@ -120,7 +148,13 @@ pub(crate) fn run(
          backup of that"
     );
 
-    let mut target = Target { client: connect()?, commands: Vec::new(), bytes: 0, counts: Counts::default() };
+    let mut client = connect()?;
+    let origins = quorate_client::admin::written_origins(&mut client, "CONFIG")?;
+    let limit = client.call(&["CONFIG", "GET", "proto-max-bulk-len"])?;
+    let limit = limit.as_array().and_then(|pair| pair.get(1)?.as_str()?.parse().ok());
+    let bulk_bytes_max = limit.unwrap_or(BULK_BYTES_DEFAULT);
+    let mut target =
+        Target { client, commands: Vec::new(), bytes: 0, counts: Counts::default(), origins, bulk_bytes_max };
     quorate_client::admin::disable_redirects(&mut target.client)?;
     for db in (0..keyspace.databases()).filter(|db| keyspace.stats(*db).keys > 0) {
         debug_assert!(target.commands.is_empty(), "each key is restored into its own database");
@@ -136,7 +170,7 @@ fn restore_matching(keyspace: &Keyspace, db: usize, pattern: &str, target: &mut 
     let mut sent = Ok(());
     keyspace.for_each_key(db, &mut |key| {
         if sent.is_ok() && glob::matches(pattern.as_bytes(), key) {
-            sent = restore_key(keyspace, db, key, target);
+            sent = restore_key(keyspace, db, key, pattern, target);
         }
     });
     sent?;
@@ -147,15 +181,22 @@ fn restore_matching(keyspace: &Keyspace, db: usize, pattern: &str, target: &mut 
 
 /// Prints the counts. Fails if the cluster has refused a key.
 fn report(counts: Counts) -> anyhow::Result<()> {
-    let Counts { restored, exist, expired, failed, locks, first_error } = counts;
+    let Counts { restored, exist, expired, failed, locks, of_origins, first_error } = counts;
     let left_out =
         if locks > 0 { format!(", {locks} are locks and cannot be restored") } else { String::new() };
     writeln!(
         io::stdout(),
         "{} keys match: {restored} restored, {exist} exist and were left, {expired} have expired, {failed} \
          failed{left_out}",
-        restored + exist + expired + failed + locks
+        restored + exist + expired + failed + locks + of_origins
     )?;
+    if of_origins > 0 {
+        writeln!(
+            io::stdout(),
+            "{of_origins} keys of cache origins were left out, because they could replace newer values \
+             there. To send one to its origin, give its exact name to --match"
+        )?;
+    }
     match first_error {
         Some(first_error) => bail!("{failed} keys were not restored. The first one: {first_error}"),
         None => Ok(()),
@@ -169,7 +210,13 @@ fn has_live_import(keyspace: &Keyspace) -> bool {
     String::from_utf8_lossy(&state).contains("\"is_live\":true")
 }
 
-fn restore_key(keyspace: &Keyspace, db: usize, key: &[u8], target: &mut Target) -> io::Result<()> {
+fn restore_key(
+    keyspace: &Keyspace,
+    db: usize,
+    key: &[u8],
+    pattern: &str,
+    target: &mut Target,
+) -> io::Result<()> {
     let Some(dumped) = keyspace.dump_whole(db, key) else { return Ok(()) };
     if dumped.expire_at_ms > 0 && dumped.expire_at_ms <= wall_ms() {
         target.counts.expired += 1;
@@ -179,6 +226,10 @@ fn restore_key(keyspace: &Keyspace, db: usize, key: &[u8], target: &mut Target) 
         target.counts.locks += 1;
         return Ok(());
     };
+    if key != pattern.as_bytes() && target.would_reach_origin(db, key, &payload) {
+        target.counts.of_origins += 1;
+        return Ok(());
+    }
 
     if dumped.is_capture_target && !rdb::is_queue(&payload) {
         let key = key.escape_ascii();

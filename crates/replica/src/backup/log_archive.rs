@@ -242,6 +242,11 @@ pub trait ArchiveStore {
     fn log_start(&self) -> Option<Name> {
         None
     }
+    /// Whether there are log files that are newer than the head file, which is written after those of all
+    /// shards.
+    fn has_unfinished_upload(&self) -> bool {
+        false
+    }
 }
 
 /// The base backups of one cluster and their archived log.
@@ -385,11 +390,20 @@ impl Archive {
         })
     }
 
+    /// Whether the newest log files of some shards may be missing, because their upload has not finished.
+    pub(crate) fn has_unfinished_upload(&self) -> bool {
+        self.files.has_unfinished_upload()
+    }
+
+    /// The log files that have an entry or later ones, sorted by last index.
+    pub(crate) fn logs_from(&self, shard: usize, index: u64) -> impl Iterator<Item = &Name> {
+        let logs = self.logs_of(shard);
+        logs[logs.partition_point(|log| log.last < index)..].iter().filter(|log| log.first.is_some())
+    }
+
     /// The log files that have an entry. There are several if two nodes have shipped it.
     pub(crate) fn logs_containing(&self, shard: usize, index: u64) -> impl Iterator<Item = &Name> {
-        let logs = self.logs_of(shard);
-        let reaching = &logs[logs.partition_point(|log| log.last < index)..];
-        reaching.iter().filter(move |log| log.first.is_some_and(|first| first <= index))
+        self.logs_from(shard, index).filter(move |log| log.first <= Some(index))
     }
 
     /// Called when no file has the entry `next`. Fails if that is a gap before later entries.

@@ -12,13 +12,12 @@ use quorate_inject::inject;
 use quorate_keyspace::Keyspace;
 use quorate_log::Entry;
 
+use super::CLOCK_SKEW_MS;
 use super::replay::time_of;
+use super::timestamps::StoredLog;
 use crate::backup::Base;
 use crate::backup::log_archive::{Archive, Name};
 use crate::backup::position::{BatchId, PositionId};
-
-/// The difference between the clocks of two hosts that is no evidence of anything.
-const CLOCK_SKEW_MS: u64 = 1000;
 
 /// The error for files of two histories.
 #[derive(Debug)]
@@ -69,6 +68,11 @@ impl ArchivedLog {
         let term = base.tail.back().map_or(base.keyspace.term(), |entry| entry.term);
         let batch = base.tail.iter().rev().find_map(BatchId::of);
         Self { archive, shard, term, batch, unconfirmed: None }
+    }
+
+    /// The files that this reads.
+    pub(super) fn stored(&self) -> StoredLog {
+        StoredLog::Archive(self.archive.clone(), self.shard)
     }
 
     /// Reads the entries from index `next` to the end of a file. An empty result means that the log ends

@@ -9,6 +9,8 @@
 //! | `replay` | replays the log of one shard |
 //! | `archived_log` | reads log files, and refuses those of another history |
 //! | `shards` | replays all shards together, keeping cross-shard transactions atomic |
+//! | `target` | stops all logs at the recovery target, and reports what the result lacks |
+//! | `timestamps` | looks ahead for timestamps that go back, as after a corrected clock |
 //! | `dependencies` | decides which entry of a transaction waits for which |
 //! | `merge` | resolves the remaining transactions, and merges the shards |
 //! | `outline` | finds the same point with one log in memory at a time |
@@ -24,8 +26,10 @@ mod outline;
 mod replay;
 pub(crate) mod shards;
 mod spread;
+mod target;
 #[cfg(test)]
 mod tests;
+mod timestamps;
 pub(crate) mod verify;
 
 use std::path::{Path, PathBuf};
@@ -53,6 +57,24 @@ pub use verify::{Gap, Verified, verify};
 
 /// How many bytes of log are read at once.
 const READ_BYTES: usize = 1 << 20;
+/// The difference between the clocks of two hosts that is no evidence of anything.
+const CLOCK_SKEW_MS: u64 = 1000;
+
+/// What the operator must know of a recovered state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Remark {
+    /// How the state was found, or what could not be checked.
+    Note(String),
+    /// A log was not replayed up to the target, so acknowledged writes may be missing.
+    Omission(String),
+}
+
+impl fmt::Display for Remark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Note(text) | Self::Omission(text)) = self;
+        f.write_str(text)
+    }
+}
 
 /// A recovery point: the position just before a command in a shard's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,9 +181,11 @@ pub fn state_at_with_notes(
     env: &Env,
     from: RecoverySource,
     moment: RecoveryTarget,
-    note: &mut dyn FnMut(String),
+    note: &mut dyn FnMut(Remark),
 ) -> io::Result<Keyspace> {
-    replay_source(env, from, moment, note, None)?.merge()
+    let mut shards = replay_source(env, from, moment, None)?;
+    shards.remarks.drain(..).for_each(note);
+    shards.merge()
 }
 
 /// Rebuilds the state at `moment` with one log in memory at a time, and passes remarks for the operator to
@@ -170,11 +194,13 @@ pub fn state_by_log(
     env: &Env,
     from: RecoverySource,
     moment: RecoveryTarget,
-    note: &mut dyn FnMut(String),
+    note: &mut dyn FnMut(Remark),
     new_file: NewScratchFile<'_>,
     take_keys: &mut dyn FnMut(&mut Keyspace) -> io::Result<()>,
 ) -> io::Result<Keyspace> {
-    replay_source(env, from, moment, note, Some((moment, new_file)))?.merge_with(moment, take_keys)
+    let mut shards = replay_source(env, from, moment, Some((moment, new_file)))?;
+    shards.remarks.drain(..).for_each(note);
+    shards.merge_with(moment, take_keys)
 }
 
 /// Replays the shards of a source up to `moment`. Fails if the result may have only part of a transaction.
@@ -182,7 +208,6 @@ fn replay_source(
     env: &Env,
     from: RecoverySource,
     moment: RecoveryTarget,
-    note: &mut dyn FnMut(String),
     outlining: Outlining<'_>,
 ) -> io::Result<ClusterReplay> {
     let whole = |shards: ClusterReplay, why: String| {
@@ -204,7 +229,7 @@ fn replay_source(
              continue with them anyway"
                 .to_owned(),
         ),
-        RecoverySource::Backups(archive) => replay_archive(&Rc::new(archive), moment, note, outlining),
+        RecoverySource::Backups(archive) => replay_archive(&Rc::new(archive), moment, outlining),
         RecoverySource::File(path) if moment == RecoveryTarget::Newest => {
             let base_count = backup::count_bases(env, &path)?;
             let env = env.clone();
@@ -250,7 +275,6 @@ fn replay_dir_with(
 fn replay_archive(
     archive: &Rc<Archive>,
     moment: RecoveryTarget,
-    note: &mut dyn FnMut(String),
     outlining: Outlining<'_>,
 ) -> io::Result<ClusterReplay> {
     let precedes = |name: &Name| match moment {
@@ -284,16 +308,14 @@ fn replay_archive(
             if !is_reached || !archive.is_within(skipped, &reached) {
                 return Err(error);
             }
-            note(format!("{error}. The older base backup {name} and the log are used instead"));
+            let text = format!("{error}. The older base backup {name} and the log are used instead");
+            shards.remarks.push(Remark::Note(text));
         }
 
         match outcome {
             Ok(ReplayOutcome::Reached) => {
-                if matches!(moment, RecoveryTarget::Time(_)) && shards.next_shard(|_, _| true)?.is_none() {
-                    note(format!(
-                        "the log after {name} has no entry that is later than {}",
-                        utc(shards.time_ms())
-                    ));
+                if logs.is_some() {
+                    remark_on_ends(archive, name, &mut shards, moment)?;
                 }
                 return Ok(shards);
             }
@@ -311,6 +333,33 @@ fn replay_archive(
         Some((_, error)) => Err(error),
         None => refused(why_not),
     }
+}
+
+/// Reports the archived logs that may lack entries before the target, after a replay from the backup `name`.
+/// An idle log has no later entries either, so its end proves no omission.
+fn remark_on_ends(
+    archive: &Archive,
+    name: &Name,
+    shards: &mut ClusterReplay,
+    target: RecoveryTarget,
+) -> io::Result<()> {
+    let ended = shards.ended_shards()?;
+    let has_several = shards.replays.len() > 1;
+    let is_time = matches!(target, RecoveryTarget::Time(_));
+
+    for shard in ended.iter().filter(|_| is_time) {
+        let log = if has_several { format!("of shard {shard}") } else { format!("after {name}") };
+        let last = utc(shards.replays[*shard].keyspace.time_ms());
+        shards.remarks.push(Remark::Note(format!("the log {log} has no entry that is later than {last}")));
+    }
+
+    if has_several && !ended.is_empty() && archive.has_unfinished_upload() {
+        let text = "the newest log files are from an upload that has not finished, so the logs of some \
+                    shards may end earlier than the others"
+            .to_owned();
+        shards.remarks.push(if is_time { Remark::Omission(text) } else { Remark::Note(text) });
+    }
+    Ok(())
 }
 
 /// Starts a replay with a base backup of `archive`. It continues with the log of `logs`, if that is given.

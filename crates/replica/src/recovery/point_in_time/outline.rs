@@ -12,7 +12,7 @@ use quorate_keyspace::Outcome;
 use quorate_log::Entry;
 
 use super::RecoveryTarget;
-use super::replay::{Replay, Source, time_of, too_new};
+use super::replay::{Replay, Source, too_new};
 use crate::backup::Base;
 use crate::codec::EntryKind;
 
@@ -71,12 +71,6 @@ fn write_entry(out: &mut impl Write, entry: &Entry) -> io::Result<()> {
     out.write_all(&entry.payload)
 }
 
-/// Whether an entry is so much later than a target time that the recovery needs nothing after it.
-fn is_beyond_margin(entry: &Entry, target: RecoveryTarget) -> bool {
-    let RecoveryTarget::Time(ms) = target else { return false };
-    time_of(entry) > Some(ms.saturating_add(MARGIN_MS))
-}
-
 impl Replay {
     /// Replays log `shard` as far as `target` may need it, and returns the replay of its outline.
     pub(super) fn into_outline(
@@ -97,14 +91,31 @@ impl Replay {
                 Err(error) => break Some(error),
             };
             write_entry(&mut out, &entry)?;
-            if is_beyond_margin(&entry, target) {
+            if self.is_beyond_margin(&entry, target) {
                 break None;
             }
         };
 
         let mut file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.rewind()?;
-        Ok(Self::from_base(base, Source::Outline(OutlineFile { file: BufReader::new(file), error })))
+        let mut outline =
+            Self::from_base(base, Source::Outline(OutlineFile { file: BufReader::new(file), error }));
+        outline.timestamps = self.timestamps;
+        Ok(outline)
+    }
+
+    /// Whether an entry is so much later than a target time that the recovery needs nothing after it.
+    fn is_beyond_margin(&mut self, entry: &Entry, target: RecoveryTarget) -> bool {
+        let RecoveryTarget::Time(ms) = target else { return false };
+        if self.due_ms(entry) <= ms.saturating_add(MARGIN_MS) {
+            return false;
+        }
+
+        // The clock of this entry may have been wrong. If the survey fails, the outline must not end here,
+        // because the survey of its replay may succeed.
+        let survey = self.timestamps.survey(entry.index, ms);
+        self.due_until = if survey.error.is_some() { u64::MAX } else { survey.returns_until.unwrap_or(0) };
+        self.due_until == 0
     }
 
     /// Applies the next entry, and returns its outline.

@@ -11,6 +11,7 @@ use quorate_log::{Entry, Log, ShardId};
 
 use super::archived_log::ArchivedLog;
 use super::outline::OutlineFile;
+use super::timestamps::{StoredLog, Survey, Timestamps};
 use super::{READ_BYTES, RecoveryPoint, command_offset, open_log_read_only};
 use crate::backup::Base;
 use crate::codec::EntryKind;
@@ -92,6 +93,12 @@ pub struct Replay {
     ahead: VecDeque<Entry>,
     /// The source has no more entries.
     has_ended: bool,
+    /// Looks ahead in the log, without keeping its entries.
+    pub(super) timestamps: Timestamps,
+    /// The latest result of such a look.
+    pub(super) survey: Option<Survey>,
+    /// The entries up to this index precede the target, whatever their timestamps are.
+    pub(super) due_until: u64,
 }
 
 impl Replay {
@@ -125,7 +132,28 @@ impl Replay {
 
     /// Starts from a base backup.
     pub(super) fn from_base(Base { keyspace, horizon, tail }: Base, source: Source) -> Self {
-        Self { source, base_ms: keyspace.time_ms(), keyspace, horizon, ahead: tail, has_ended: false }
+        let stored = match &source {
+            Source::Log(log, shard) => StoredLog::Log(log.clone(), *shard),
+            Source::Archive(log) => log.stored(),
+            Source::Outline(_) | Source::Ended => StoredLog::None,
+        };
+        Self {
+            source,
+            timestamps: Timestamps::new(keyspace.index(), &tail, stored),
+            base_ms: keyspace.time_ms(),
+            keyspace,
+            horizon,
+            ahead: tail,
+            has_ended: false,
+            survey: None,
+            due_until: 0,
+        }
+    }
+
+    /// The time by which an entry is ordered among those of other logs. Only batches have a time. Other
+    /// entries depend on nothing, and go first.
+    pub(super) fn due_ms(&self, entry: &Entry) -> u64 {
+        time_of(entry).filter(|_| entry.index > self.due_until).unwrap_or(0)
     }
 
     /// Returns an upcoming entry, after skipping `skipped` entries.

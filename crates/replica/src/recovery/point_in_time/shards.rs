@@ -6,20 +6,19 @@
 //! the end has then either committed, and its coordinator shard knows its writes, or left no trace.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
 use quorate_env::Env;
-use quorate_env::calendar::utc;
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, NoHost, TxnId};
 use quorate_log::Log;
 
 use super::archived_log::ArchivedLog;
 use super::outline::NewScratchFile;
 use super::replay::{Replay, Source, time_of};
-use super::{RecoveryPoint, RecoveryTarget, refused};
+use super::{RecoveryTarget, Remark};
 use crate::backup::Base;
 use crate::backup::log_archive::Archive;
 use crate::recovery::data_directory::shard_count;
@@ -35,9 +34,12 @@ pub(crate) enum ReplayOutcome {
 /// The replays of all shards of a cluster.
 pub(crate) struct ClusterReplay {
     pub(super) replays: Vec<Replay>,
-    /// Shards created after the base backup whose first entries cannot be read. That is an error only if
-    /// another shard needs them.
-    unreadable_new: BTreeSet<usize>,
+    /// Shards created after the base backup whose first entries could not be read, each with the error. They
+    /// are not replayed, even if a later read would succeed. That is harmless only if the target precedes
+    /// them.
+    unreadable_new: BTreeMap<usize, io::Error>,
+    /// What the operator must know of the result.
+    pub(super) remarks: Vec<Remark>,
     /// Shards without a copy. Their replays are empty, and no entry waits for them (R200).
     pub(super) lost: BTreeSet<u64>,
     /// If the replays are outlines: how to start the real ones.
@@ -73,8 +75,10 @@ impl ClusterReplay {
         };
         let mut replays: Vec<_> = (0..count).map(start).collect::<io::Result<_>>()?;
 
-        let unreadable_new = (base_count..count).filter(|shard| replays[*shard].peek(0).is_err()).collect();
-        Ok(Self { replays, unreadable_new, lost: BTreeSet::new(), reopen: outlining.map(|_| open) })
+        let unreadable_new =
+            (base_count..count).filter_map(|shard| Some((shard, replays[shard].peek(0).err()?))).collect();
+        let reopen = outlining.map(|_| open);
+        Ok(Self { replays, unreadable_new, remarks: Vec::new(), lost: BTreeSet::new(), reopen })
     }
 
     /// Starts with the oldest states in the data directory of a stopped node.
@@ -124,19 +128,54 @@ impl ClusterReplay {
         self.states().map(Keyspace::time_ms).max().unwrap_or(0)
     }
 
-    /// Fails if the first entries of a shard that was created after the base backup cannot be read.
+    /// The shards that are replayed.
+    pub(super) fn readable_shards(&self) -> Vec<usize> {
+        (0..self.replays.len()).filter(|shard| !self.unreadable_new.contains_key(shard)).collect()
+    }
+
+    /// The shards whose logs are replayed to their end.
+    pub(super) fn ended_shards(&mut self) -> io::Result<Vec<usize>> {
+        let mut ended = Vec::new();
+        for shard in self.readable_shards() {
+            if self.replays[shard].peek(0)?.is_none() {
+                ended.push(shard);
+            }
+        }
+        Ok(ended)
+    }
+
+    /// Fails if the first entries of a shard that was created after the base backup could not be read.
     pub(super) fn check_new_shards(&mut self) -> io::Result<()> {
-        self.unreadable_new.iter().try_for_each(|shard| self.replays[*shard].peek(0).map(drop))
+        self.unreadable_new.pop_first().map_or(Ok(()), |(_, error)| Err(error))
+    }
+
+    /// Fails if a shard that could not be read may have had keys at the target. A shard gets its first slots
+    /// by a transaction, for which another shard waits or has a lock.
+    pub(super) fn review_new_shards(&mut self, has_stopped_at_target: bool) -> io::Result<()> {
+        if self.unreadable_new.is_empty() {
+            return Ok(());
+        }
+
+        let locks = Vec::from_iter(self.states().flat_map(|state| state.stale_locks(u64::MAX)));
+        let has_lock = locks.iter().any(|(_, of)| self.unreadable_new.contains_key(&(*of as usize)));
+        let has_log_ended = self.ended_shards()?.len() == self.readable_shards().len();
+        if !has_stopped_at_target || has_lock || has_log_ended {
+            return self.check_new_shards();
+        }
+
+        for (shard, error) in &self.unreadable_new {
+            self.remarks.push(Remark::Note(format!("{error}. Shard {shard} had no slots at the target")));
+        }
+        Ok(())
     }
 
     /// Picks the shard whose entry is next, among the entries that `may` accepts by shard and time. Returns
     /// `None` if every log has ended or waits for a missing entry.
     pub(super) fn next_shard(&mut self, may: impl Fn(usize, u64) -> bool) -> io::Result<Option<usize>> {
         let mut candidates = Vec::new();
-        for shard in (0..self.replays.len()).filter(|shard| !self.unreadable_new.contains(shard)) {
+        for shard in (0..self.replays.len()).filter(|shard| !self.unreadable_new.contains_key(shard)) {
             let Some(entry) = self.replays[shard].peek(0)? else { continue };
-            // Only batches have a time. Other entries depend on nothing, and go first.
-            let time_ms = time_of(&entry).unwrap_or(0);
+            let time_ms = self.replays[shard].due_ms(&entry);
             if may(shard, time_ms) {
                 candidates.push((time_ms, shard));
             }
@@ -152,84 +191,9 @@ impl ClusterReplay {
     }
 
     /// Applies the next entry. Returns false if there is none.
-    fn step(&mut self, may: impl Fn(usize, u64) -> bool) -> io::Result<bool> {
+    pub(super) fn step(&mut self, may: impl Fn(usize, u64) -> bool) -> io::Result<bool> {
         let Some(shard) = self.next_shard(may)? else { return Ok(false) };
         Ok(self.replays[shard].next(&mut NoHost)?.is_some())
-    }
-
-    /// Replays all shards up to `moment`.
-    pub(crate) fn replay_to(&mut self, moment: RecoveryTarget) -> io::Result<ReplayOutcome> {
-        let base_ms = self.replays.iter().map(|replay| replay.base_ms).max().unwrap_or(0);
-        let too_late = Ok(ReplayOutcome::TooLate(format!(
-            "the available history reaches back to {} only",
-            utc(base_ms)
-        )));
-
-        match moment {
-            RecoveryTarget::Newest => {
-                while self.step(|_, _| true)? {}
-                self.check_new_shards()?;
-            }
-            RecoveryTarget::Time(ms) if ms < base_ms => return too_late,
-            RecoveryTarget::Time(ms) => {
-                while self.step(|_, time_ms| time_ms <= ms)? {}
-                // Entries up to that time may be waiting for a shard that cannot be read.
-                if self.next_shard(|_, _| true)?.is_none() {
-                    self.check_new_shards()?;
-                }
-            }
-            RecoveryTarget::Before(point) => {
-                let Some(replay) = self.replays.get(point.shard) else {
-                    return refused(format!("there is no shard {} in this source", point.shard));
-                };
-                let next = replay.keyspace.index() + 1;
-                if point.entry < next {
-                    return Ok(ReplayOutcome::TooLate(format!(
-                        "the available history reaches back to entry {next} only"
-                    )));
-                }
-                self.replay_before(point)?;
-            }
-        }
-
-        // A shard that stops before the end of its log may lack entries that another snapshot depends on.
-        let stops_early = self.replays.len() > 1 && self.next_shard(|_, _| true)?.is_some();
-        if stops_early && !self.is_consistent()? {
-            return too_late;
-        }
-
-        if let RecoveryTarget::Before(point) = moment {
-            self.replays[point.shard].apply_before(point)?;
-        }
-        Ok(ReplayOutcome::Reached)
-    }
-
-    /// Applies everything that precedes an entry, in all shards.
-    fn replay_before(&mut self, RecoveryPoint { shard, entry, .. }: RecoveryPoint) -> io::Result<()> {
-        while self.replays[shard].keyspace.index() + 1 < entry || self.has_unmet_dependency(shard)? {
-            if !self.step(|_, _| true)? {
-                let last = self.replays[shard].keyspace.index();
-                return refused(format!("the available history ends with entry {last}"));
-            }
-        }
-
-        // The other shards catch up with the time of the entry, so that their earlier writes are kept.
-        if self.replays.len() > 1 {
-            let until_ms = self.next_time_ms(shard)?.unwrap_or(u64::MAX);
-            while self.step(|other, time_ms| other != shard && time_ms <= until_ms)? {}
-        }
-        Ok(())
-    }
-
-    /// The time of the next batch of a shard, if its log has one.
-    fn next_time_ms(&mut self, shard: usize) -> io::Result<Option<u64>> {
-        for skipped in 0.. {
-            let Some(entry) = self.replays[shard].peek(skipped)? else { break };
-            if let Some(time_ms) = time_of(&entry) {
-                return Ok(Some(time_ms));
-            }
-        }
-        Ok(None)
     }
 
     /// The latest snapshot time of all shards except this one.
@@ -239,11 +203,12 @@ impl ClusterReplay {
     }
 
     /// Whether each shard has applied everything that another shard's snapshot may depend on.
-    fn is_consistent(&mut self) -> io::Result<bool> {
-        for shard in (0..self.replays.len()).filter(|shard| !self.unreadable_new.contains(shard)) {
+    pub(super) fn is_consistent(&mut self) -> io::Result<bool> {
+        for shard in self.readable_shards() {
             let base_ms = self.others_base_ms(shard);
             let replay = &mut self.replays[shard];
-            if replay.keyspace.time_ms() > base_ms {
+            // After a clock was ahead, no time is later than that of the snapshots, but the index is.
+            if replay.keyspace.time_ms() > base_ms || replay.keyspace.index() >= replay.horizon {
                 continue;
             }
 

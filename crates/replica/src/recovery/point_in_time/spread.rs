@@ -67,9 +67,12 @@ fn last_entry(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Op
 
 /// Whether two copies have different batches with the same index and term, which only a volume restore
 /// causes.
-fn have_other_histories(shard: ShardId, one: &StoredCopy, other: &StoredCopy) -> bool {
-    let batch = |copy: &StoredCopy, index: u64| {
-        BatchId::of(copy.log.read(shard, index..index + 1, READ_BYTES).ok()?.first()?)
+fn have_other_histories(shard: ShardId, one: &StoredCopy, other: &StoredCopy) -> io::Result<bool> {
+    let batch = |copy: &StoredCopy, index: u64| match copy.log.read(shard, index..index + 1, READ_BYTES) {
+        Ok(entries) => Ok(entries.first().and_then(BatchId::of)),
+        // A log knows the term of its last purged entry, but no longer has that entry.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", copy.dir.display()))),
     };
     let (_, one_last) = one.last;
     let (_, other_last) = other.last;
@@ -79,25 +82,27 @@ fn have_other_histories(shard: ShardId, one: &StoredCopy, other: &StoredCopy) ->
         let terms = one.log.term_of(shard, index).zip(other.log.term_of(shard, index));
         let Some((one_term, other_term)) = terms else { break };
         if one_term == other_term
-            && let Some((one_batch, other_batch)) = batch(one, index).zip(batch(other, index))
+            && let Some((one_batch, other_batch)) = batch(one, index)?.zip(batch(other, index)?)
         {
-            return one_batch != other_batch;
+            return Ok(one_batch != other_batch);
         }
     }
-    false
+    Ok(false)
 }
 
 /// Refuses copies of two histories. Their shards would combine to a state that has never existed.
 fn check_one_history(shard: ShardId, copies: &[StoredCopy]) -> io::Result<()> {
     for (n, one) in copies.iter().enumerate() {
-        if let Some(other) = copies[..n].iter().find(|other| have_other_histories(shard, one, other)) {
-            return refused(format!(
-                "{} and {} have different histories of shard {}: give only directories from before a volume \
-                 restore, or only later ones",
-                other.dir.display(),
-                one.dir.display(),
-                shard.number()
-            ));
+        for other in &copies[..n] {
+            if have_other_histories(shard, one, other)? {
+                return refused(format!(
+                    "{} and {} have different histories of shard {}: give only directories from before a \
+                     volume restore, or only later ones",
+                    other.dir.display(),
+                    one.dir.display(),
+                    shard.number()
+                ));
+            }
         }
     }
     Ok(())

@@ -11,7 +11,7 @@ use quorate_keyspace::{Keyspace, NoHost, Random, TxnId, level, put_step};
 use quorate_log::Entry;
 
 use super::shards::{ClusterReplay, ReplayOutcome};
-use super::{NewScratchFile, RecoveryPoint, RecoveryTarget};
+use super::{NewScratchFile, RecoveryPoint, RecoveryTarget, Remark};
 use crate::backup::Base;
 use crate::codec::EntryKind;
 
@@ -244,4 +244,77 @@ fn the_time_of_a_backup_is_restorable_while_a_transaction_takes_its_locks() {
         (outcome == ReplayOutcome::Reached).then(|| shards.merge().unwrap().keys())
     };
     assert_eq!([keys_with(0), keys_with(1)], [Some(KEYS), None]);
+}
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// Replays logs whose entries each set a key and have these timestamps, with and without outlines. Returns
+/// the number of entries that each log has applied, and whether an omission is reported.
+fn replay_stamps(logs: &[&[u64]], target: RecoveryTarget) -> Result<(Vec<u64>, bool), String> {
+    let entry = |(index, time_ms): (u64, &u64)| {
+        let mut batch = BatchBuilder::new();
+        batch.command(0, &[b"SET", index.to_string().as_bytes(), b"x"]);
+        let header = Header {
+            semantics: level::NEWEST,
+            time_ms: *time_ms,
+            term: 1,
+            gateway_node: 1,
+            gateway_start: 1,
+            gateway_seq: index,
+            ..Header::default()
+        };
+        Entry { index, term: 1, kind: EntryKind::Batch as u8, payload: batch.finish(&header).into() }
+    };
+    let tails: Vec<VecDeque<Entry>> = logs.iter().map(|log| (1..).zip(*log).map(entry).collect()).collect();
+    let load = move |shard: usize| {
+        std::io::Result::Ok(Base { tail: tails[shard].clone(), ..Base::of(Keyspace::new(1)) })
+    };
+
+    let new_file =
+        || -> std::io::Result<Box<dyn super::ScratchFile>> { Ok(Box::new(Cursor::new(Vec::new()))) };
+    let [plain, outlined] = [None, Some((target, &new_file as NewScratchFile<'_>))].map(|outlining| {
+        let mut shards = ClusterReplay::of_backup(logs.len(), load.clone(), None, outlining).unwrap();
+        let outcome = shards.replay_to(target).map_err(|error| error.to_string())?;
+        assert_eq!(outcome, ReplayOutcome::Reached);
+        let has_omission = shards.remarks.iter().any(|remark| matches!(remark, Remark::Omission(_)));
+        Ok((shards.states().map(Keyspace::index).collect(), has_omission))
+    });
+    assert_eq!(plain, outlined, "outlines lead to another state");
+    plain
+}
+
+#[test]
+fn a_time_is_found_after_a_clock_that_was_ahead() {
+    let future = quorate_env::wall_ms() + 2 * HOUR_MS;
+    let logs: [&[u64]; 2] = [&[10_000, 30_000, 50_000], &[10_000, future, future, 30_000, 50_000]];
+    assert_eq!(replay_stamps(&logs, RecoveryTarget::Time(40_000)), Ok((vec![2, 4], false)));
+    assert_eq!(replay_stamps(&logs[1..], RecoveryTarget::Time(40_000)), Ok((vec![4], false)));
+    // The entries with the wrong time may be on either side of this one.
+    assert_eq!(replay_stamps(&logs, RecoveryTarget::Time(20_000)), Ok((vec![1, 1], true)));
+}
+
+#[test]
+fn a_time_that_a_log_passes_twice_is_refused() {
+    let log: &[u64] = &[10_000, HOUR_MS, 30_000, 35_000, 50_000];
+    let error = replay_stamps(&[log], RecoveryTarget::Time(40_000)).unwrap_err();
+    assert!(error.contains("corrected, use --before 5:1") && error.ends_with("--before 2:1"), "{error}");
+
+    let skewed: &[u64] = &[10_000, 40_400, 39_900, 50_000];
+    assert_eq!(replay_stamps(&[skewed], RecoveryTarget::Time(40_000)), Ok((vec![1], false)));
+}
+
+#[test]
+fn the_writes_before_a_command_are_found_after_a_corrected_clock() {
+    let before = |entry| RecoveryTarget::Before(RecoveryPoint { shard: 0, entry, command: 1 });
+    let right: &[u64] = &[10_000, 40_000];
+    let corrected: &[u64] = &[10_000, HOUR_MS, 30_000, 50_000];
+    assert_eq!(replay_stamps(&[right, corrected], before(2)), Ok((vec![1, 3], false)));
+    assert_eq!(replay_stamps(&[corrected, &[20_000, 2 * HOUR_MS]], before(3)), Ok((vec![2, 1], false)));
+    assert_eq!(replay_stamps(&[corrected, &[HOUR_MS, 25_000, 60_000]], before(4)), Ok((vec![3, 2], false)));
+
+    // No later entry shows when shard 1 was written.
+    assert_eq!(replay_stamps(&[corrected, &[20_000, HOUR_MS]], before(4)), Ok((vec![3, 1], true)));
+    // The clocks fall behind after the command.
+    let logs: [&[u64]; 2] = [&[40_000, 5000], &[30_000, 50_000, 5000]];
+    assert_eq!(replay_stamps(&logs, before(1)), Ok((vec![0, 1], true)));
 }

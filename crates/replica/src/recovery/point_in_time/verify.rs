@@ -10,6 +10,7 @@ use quorate_keyspace::{Keyspace, NoHost};
 
 use super::archived_log::OtherHistory;
 use super::shards::ClusterReplay;
+use super::{RecoveryTarget, Remark};
 use crate::backup::log_archive::{Archive, Name};
 
 /// An interval that cannot be restored.
@@ -152,6 +153,8 @@ pub struct Verified {
     pub has_log: bool,
     /// The state depends on log files that record no identity, and that no later base backup confirms.
     pub is_unconfirmed: bool,
+    /// What the state lacks of the logs, apart from the gaps.
+    pub remarks: Vec<Remark>,
 }
 
 /// The comparison of base backups with the states that the log leads to.
@@ -236,7 +239,11 @@ pub fn verify(archive: Archive) -> io::Result<Verified> {
     for name in &names[..names.len() - 1] {
         comparison.expect(&archive, name);
     }
-    let (shards, gaps) = replay_all(&archive, |first, shards| comparison.replay(first, shards))?;
+    let (mut shards, gaps) = replay_all(&archive, |first, shards| comparison.replay(first, shards))?;
+    if gaps.iter().all(|gap| gap.to_ms.is_some()) {
+        shards.review(RecoveryTarget::Newest, u64::MAX)?;
+        super::remark_on_ends(&archive, &names[0], &mut shards, RecoveryTarget::Newest)?;
+    }
 
     // A fault that is reported as a gap is not reported twice.
     let Comparison { left, mut faults, .. } = comparison;
@@ -244,6 +251,7 @@ pub fn verify(archive: Archive) -> io::Result<Verified> {
     let compared = left.values().filter(|left| **left == 0).count();
     let is_unconfirmed = archive.has_unidentified_log_after(&names[0]);
     Ok(Verified {
+        remarks: std::mem::take(&mut shards.remarks),
         state: shards.merge()?,
         compared,
         daily,
