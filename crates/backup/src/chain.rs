@@ -88,7 +88,9 @@ impl BaseBackup {
     /// location.
     pub(crate) fn is_outdated(&self, now_ms: u64, largest_bytes: u64) -> bool {
         let is_old = self.name().time <= stamp(now_ms.saturating_sub(BASE_AGE_MAX_MS));
-        is_old || self.log_bytes >= LOG_BYTES_MIN.max(self.bytes.max(largest_bytes) * 2)
+        // A backup that a wrong clock has dated would never become old.
+        let is_misdated = self.name().time > stamp(now_ms + BASE_AGE_MAX_MS);
+        is_old || is_misdated || self.log_bytes >= LOG_BYTES_MIN.max(self.bytes.max(largest_bytes) * 2)
     }
 
     /// Describes the first gap in the log after this backup, if there is one. `written` has the last entry
@@ -204,6 +206,9 @@ mod tests {
                 .is_outdated(stamp_ms(time).unwrap() + later, largest_bytes)
         };
         assert!(!is_due(79 << 20, BASE_AGE_MAX_MS - 1000, 0));
+        let files = [(format!("{time}.c.5-1.quorate"), 1)];
+        let misdated = BaseBackup::newest(&Listing::from_files(&files, None)).unwrap();
+        assert!(misdated.is_outdated(stamp_ms(time).unwrap() - 2 * BASE_AGE_MAX_MS, 0));
         assert!(is_due(80 << 20, 0, 0) && is_due(0, BASE_AGE_MAX_MS, 0));
         assert!(!is_due(199 << 20, 0, 100 << 20) && is_due(200 << 20, 0, 100 << 20), "after a mass deletion");
     }

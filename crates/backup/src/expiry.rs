@@ -33,6 +33,21 @@ pub(crate) enum Policy {
     Age { window_ms: u64, days: usize },
 }
 
+impl Policy {
+    /// The policy of `quorate backup --keep`. With `--follow`, the number counts days, because a busy cluster
+    /// starts a base backup every few seconds.
+    pub(crate) fn of_command(keep: Option<usize>, follows: bool) -> Self {
+        const DAY_MS: u64 = 86_400_000;
+        // A longer window would reach beyond the years that file names can have.
+        const DAYS_MAX: usize = 36_500;
+        match keep {
+            None => Self::All,
+            Some(days) if follows => Self::Age { window_ms: days.min(DAYS_MAX) as u64 * DAY_MS, days },
+            Some(count) => Self::Count(count),
+        }
+    }
+}
+
 /// What retention removes from a location.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Expiry {

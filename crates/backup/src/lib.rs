@@ -16,6 +16,7 @@
 //! | `history`, `positions` | whether the files are the cluster's own history; the identity of a base backup |
 //! | `runtime`, `memory_store` | threads, or the event loop and the location of a simulated node |
 //! | `window` | how far back a restore can go |
+//! | `cluster_clock` | the time for file names, retention and status |
 //! | `source` | the node that snapshots and log entries are read from |
 //! | `saver`, `compression` | writing one file; zstd and age |
 //! | `listing`, `store`, `bucket`, `s3`, `http` | the contents of a location; access to a directory or to S3 |
@@ -31,6 +32,7 @@
 mod bucket;
 mod chain;
 pub mod cli;
+mod cluster_clock;
 pub(crate) mod compression;
 mod expiry;
 mod history;
@@ -64,6 +66,7 @@ use quorate_client::admin;
 use quorate_client::login::Login;
 use quorate_replica::backup::log_archive::Name;
 
+use cluster_clock::ClusterClock;
 use compression::Recipients;
 use expiry::Policy;
 use history::{ChainEnds, Relation};
@@ -93,9 +96,10 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
     let saver = Saver {
         store,
         recipients: Recipients::parse(command.encrypt_to.iter().map(String::as_str))?,
-        policy: command.keep.map_or(Policy::All, |keep| Policy::Count(keep as usize)),
+        policy: Policy::of_command(command.keep.map(|keep| keep as usize), command.follow),
         rate: command.rate,
         progress: Progress::default(),
+        clock: ClusterClock::default(),
     };
     if command.follow {
         let Err(error) = follow(&login, addr, &saver);
@@ -107,7 +111,8 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
 /// Takes one base backup, and then applies `--keep`.
 fn back_up_once(command: &cli::Backup, saver: &Saver, login: &Login, addr: &str) -> anyhow::Result<()> {
     let mut source = RemoteSource::connect(login, addr)?;
-    block_on(leave_foreign_chain(&saver.store, &mut source))?;
+    block_on(source.check_contact(&saver.clock))?;
+    let is_checked = block_on(leave_foreign_chain(&saver.store, &mut source))?;
     let (positions, bytes) = block_on(save_base(saver, source.snapshot(), login, addr))?;
     let name = &positions[0];
     if let Store::Bucket(_) = saver.store {
@@ -122,6 +127,11 @@ fn back_up_once(command: &cli::Backup, saver: &Saver, login: &Login, addr: &str)
 
     // Old backups go only after the new one is complete.
     if command.keep.is_some() {
+        // In a chain of another history, the new backup could pass for the oldest.
+        anyhow::ensure!(
+            is_checked,
+            "the backup is complete, but old backups were not removed (--keep), because they are not checked"
+        );
         let removed = Listing::read(&saver.store, Some(&name.cluster))
             .and_then(|mut all| saver.remove_expired(&mut all, &AtomicBool::new(false)));
         removed.context("the backup is complete, but old backups could not be removed (--keep)")?;
@@ -133,21 +143,29 @@ fn back_up_once(command: &cli::Backup, saver: &Saver, login: &Login, addr: &str)
 pub fn back_up_to(login: &Login, addr: &str, dir: &std::path::Path) -> anyhow::Result<()> {
     let store = Store::Directory(dir.to_owned());
     let recipients = Recipients::parse(std::iter::empty())?;
-    let saver =
-        Saver { store, recipients, policy: Policy::All, rate: u32::MAX, progress: Progress::default() };
+    let saver = Saver {
+        store,
+        recipients,
+        policy: Policy::All,
+        rate: u32::MAX,
+        progress: Progress::default(),
+        clock: ClusterClock::default(),
+    };
     block_on(save_base(&saver, RemoteSource::connect(login, addr)?.snapshot(), login, addr))?;
     Ok(())
 }
 
 /// Starts a new chain if the location has another history. Backups are ordered by index, so in the old chain
-/// a new one could pass for the oldest: a restore would ignore it, and `--keep` would remove it.
-async fn leave_foreign_chain(store: &Store, source: &mut impl Source) -> anyhow::Result<()> {
+/// a new one could pass for the oldest: a restore would ignore it, and `--keep` would remove it. Returns false
+/// if the location cannot be listed.
+async fn leave_foreign_chain(store: &Store, source: &mut impl Source) -> anyhow::Result<bool> {
     let chain = source.cluster().await?;
     let listing = match Listing::read(store, Some(&chain)) {
         Ok(listing) => listing,
         // The credentials may permit only writing.
         Err(error) => {
-            return Ok(writeln!(io::stderr(), "quorate: earlier backups are not checked: {error:#}")?);
+            writeln!(io::stderr(), "quorate: earlier backups are not checked: {error:#}")?;
+            return Ok(false);
         }
     };
 
@@ -155,14 +173,15 @@ async fn leave_foreign_chain(store: &Store, source: &mut impl Source) -> anyhow:
     if let Some(foreign) = ends.find(Relation::Foreign) {
         source.leave_chain(&chain).await?;
         let warning = history::describe_fork(&chain, &source.cluster().await?, foreign);
-        return Ok(writeln!(io::stderr(), "quorate: {warning}")?);
+        writeln!(io::stderr(), "quorate: {warning}")?;
+        return Ok(true);
     }
     anyhow::ensure!(
         ends.find(Relation::Pending).is_none(),
         "the node has not reached the end of the files in the location: try again, or use another node. \
          After a volume restore, use an empty location"
     );
-    Ok(())
+    Ok(true)
 }
 
 /// Writes one base backup. Returns its positions, and its size before compression.
@@ -189,9 +208,12 @@ async fn save_base(
 /// Ships the log indefinitely, and switches to another node after an error. Returns the error only if nothing
 /// has succeeded yet.
 fn follow(login: &Login, addr: String, saver: &Saver) -> anyhow::Result<Infallible> {
+    watch_for_stalls(saver.progress.clone(), saver.store.display_path(""))?;
+
     // The shipper calls this in each round. It prints the new warnings, and lets the shipper keep running.
     let warned = RefCell::new(BackupStats::default().warnings);
     let print_warnings = || {
+        saver.progress.set_active();
         let before = warned.replace(saver.progress.stats().warnings);
         for (_, warning) in warned.borrow().iter().filter(|(subject, _)| !before.contains_key(subject)) {
             let _ = writeln!(io::stderr(), "quorate: {warning}");
@@ -204,7 +226,9 @@ fn follow(login: &Login, addr: String, saver: &Saver) -> anyhow::Result<Infallib
     let mut last_error = String::new();
     let mut has_worked = false;
     loop {
+        saver.progress.set_active();
         let done = connect_to_first(login, &mut nodes).and_then(|mut source| {
+            block_on(source.check_contact(&saver.clock))?;
             block_on(shipper::follow(saver, &mut source, &print_warnings, has_worked))
         });
         // The shipper ends without an error when the cluster starts a new chain.
@@ -224,6 +248,22 @@ fn follow(login: &Login, addr: String, saver: &Saver) -> anyhow::Result<Infallib
         nodes.rotate_left(1);
         thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Starts a thread that prints a warning whenever the shipper stalls.
+fn watch_for_stalls(progress: Progress, location: String) -> io::Result<()> {
+    let watch = move || {
+        let mut was_stalled = false;
+        loop {
+            thread::sleep(POLL_INTERVAL);
+            let warning = progress.stats().stall_warning(&location);
+            if let Some(warning) = warning.as_ref().filter(|_| !was_stalled) {
+                let _ = writeln!(io::stderr(), "quorate: {warning}");
+            }
+            was_stalled = warning.is_some();
+        }
+    };
+    thread::Builder::new().name("backup-watch".to_owned()).spawn(watch).map(drop)
 }
 
 /// Connects to the first of `nodes`, and replaces the others with the members that it lists.

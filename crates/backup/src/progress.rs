@@ -1,9 +1,17 @@
 //! Backup statistics and warnings, for status and metrics.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
+use quorate_env::Instant;
+
+use crate::cluster_clock::is_in_future;
 use crate::window::RestorableWindow;
+
+/// A shipper that has not finished a round for this long counts as stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The kind of a warning. At most one warning of each kind is active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +53,8 @@ pub struct BackupStats {
     /// The last shipped entry of each shard. `None` while the log of that shard waits for a new base backup.
     pub(crate) shipped: Vec<Option<u64>>,
     pub(crate) warnings: BTreeMap<WarningKind, String>,
+    /// When the shipper last began a round. `None` if none runs.
+    active_at: Option<Instant>,
 }
 
 impl BackupStats {
@@ -53,6 +63,13 @@ impl BackupStats {
     #[must_use]
     pub fn is_short_of_space(&self) -> bool {
         self.warnings.contains_key(&WarningKind::Space)
+    }
+
+    /// The warning for a shipper that has been waiting for long, if it has.
+    pub(crate) fn stall_warning(&self, location: &str) -> Option<String> {
+        self.active_at.filter(|at| at.elapsed() >= STALL_TIMEOUT).map(|_| {
+            format!("nothing has been saved to {location} for over a minute: a request has not returned")
+        })
     }
 
     /// Forgets what can be restored, and how far the log is shipped.
@@ -65,22 +82,50 @@ impl BackupStats {
 
 /// A handle to the [`BackupStats`], shared between threads.
 #[derive(Clone, Default)]
-pub struct Progress(Arc<Mutex<BackupStats>>);
+pub struct Progress {
+    stats: Arc<Mutex<BackupStats>>,
+    /// Changes through this handle and its clones are discarded.
+    is_detached: Arc<AtomicBool>,
+}
 
 impl Progress {
     /// Returns a copy of the current statistics.
     pub fn stats(&self) -> BackupStats {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.stats.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut BackupStats) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.is_detached() { change(&mut stats.clone()) } else { change(&mut stats) }
+    }
+
+    /// Another handle to the same statistics, which can be detached without this one.
+    pub(crate) fn detachable(&self) -> Self {
+        Self { stats: self.stats.clone(), is_detached: Arc::default() }
+    }
+
+    /// Discards all later changes through this handle. What an abandoned shipper reports is about another
+    /// location.
+    pub(crate) fn detach(&self) {
+        // The lock orders this with the changes.
+        self.update(|_| self.is_detached.store(true, Ordering::Relaxed));
+    }
+
+    pub(crate) fn is_detached(&self) -> bool {
+        self.is_detached.load(Ordering::Relaxed)
+    }
+
+    /// Records that the shipper is not stalled.
+    pub(crate) fn set_active(&self) {
+        self.update(|stats| stats.active_at = Some(Instant::now()));
     }
 
     /// Records that every write acknowledged before this time can be restored. 0 means that no time is known.
-    pub(crate) fn set_complete(&self, ms: u64) {
+    /// A time after the present, `now_ms`, is from a wrong clock and does not count.
+    pub(crate) fn set_complete(&self, ms: u64, now_ms: u64) {
         self.update(|stats| {
-            stats.complete_ms = stats.complete_ms.max(Some(ms).filter(|ms| *ms > 0));
+            let known = stats.complete_ms.into_iter().chain([ms]);
+            stats.complete_ms = known.filter(|ms| *ms > 0 && !is_in_future(*ms, now_ms)).max();
             stats.warnings.remove(&WarningKind::Failure);
         });
     }
@@ -107,6 +152,55 @@ impl Progress {
         self.update(|stats| {
             stats.forget_chain();
             stats.warnings.clear();
+            stats.snapshot = None;
+            stats.active_at = None;
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_env::clock::{Simulated, install};
+
+    use super::*;
+
+    #[test]
+    fn the_restorable_time_recovers_from_a_clock_that_was_ahead() {
+        let progress = Progress::default();
+        let report = |ms, now_ms| {
+            progress.set_complete(ms, now_ms);
+            progress.stats().complete_ms
+        };
+        assert_eq!(report(900_000, 900_000), Some(900_000));
+        assert_eq!(report(1000, 2000), Some(1000), "the clock is corrected");
+        assert_eq!(report(900_001, 3000), Some(1000), "an entry from before the correction");
+        assert_eq!(report(500, 3000), Some(1000));
+    }
+
+    #[test]
+    fn an_abandoned_shipper_changes_nothing() {
+        let progress = Progress::default();
+        let of_shipper = progress.detachable();
+        of_shipper.set_complete(1000, 1000);
+        of_shipper.detach();
+        of_shipper.set_complete(2000, 2000);
+        assert_eq!(progress.stats().complete_ms, Some(1000));
+        assert!(!progress.is_detached());
+    }
+
+    #[test]
+    fn a_shipper_that_waits_for_a_minute_is_reported() {
+        let progress = Progress::default();
+        let at = |seconds: u64| install(Simulated { boot_ns: seconds * 1_000_000_000, wall_ms: 0 });
+        let is_stalled = |seconds| {
+            let _clock = at(seconds);
+            progress.stats().stall_warning("place").is_some()
+        };
+        assert!(!is_stalled(100), "no shipper runs");
+
+        let clock = at(100);
+        progress.set_active();
+        drop(clock);
+        assert!(!is_stalled(159) && is_stalled(160));
     }
 }

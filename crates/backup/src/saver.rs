@@ -5,12 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use quorate_env::Instant;
 use quorate_env::calendar::stamp;
-use quorate_env::{Instant, wall_ms};
 use quorate_replica::backup::BackupVerifier;
 use quorate_replica::backup::log_archive::{self, Name, Packing};
 use quorate_replica::backup::position::PositionId;
 
+use crate::cluster_clock::ClusterClock;
 use crate::compression::Recipients;
 use crate::expiry::Policy;
 use crate::listing::KeyMarker;
@@ -28,6 +29,7 @@ pub(crate) struct Saver {
     /// The rate limit for base backups, in megabytes per second.
     pub(crate) rate: u32,
     pub(crate) progress: Progress,
+    pub(crate) clock: ClusterClock,
 }
 
 /// A base backup that is uploaded, but not visible until [`Saver::publish`].
@@ -62,9 +64,9 @@ impl Saver {
         begun: impl FnOnce(&[Name]),
     ) -> anyhow::Result<Upload<'_>> {
         // The node takes the snapshot at some moment between these two times.
-        let complete_ms = wall_ms();
+        let complete_ms = self.clock.now_ms();
         let info = snapshot.begin().await?;
-        let taken_ms = wall_ms();
+        let taken_ms = self.clock.now_ms();
 
         let (last, term) = info.last;
         let packing = self.recipients.packing();
@@ -101,10 +103,10 @@ impl Saver {
         }
         verifier.finish()?;
 
-        if positions.len() > 1 && stamp(wall_ms()) == name.time {
+        if positions.len() > 1 && stamp(self.clock.now_ms()) == name.time {
             // While shard 0 is idle, the name of the next base backup differs only in its time. Wait for the
             // next second.
-            sleep(Duration::from_millis(1000 - wall_ms() % 1000)).await;
+            sleep(Duration::from_millis(1000 - self.clock.now_ms() % 1000)).await;
         }
         let file = file.finish().with_context(|| self.cannot_write(&name))?;
         Ok(Upload { file, positions, bytes: offset, complete_ms, taken_ms })
@@ -144,7 +146,7 @@ impl Saver {
             last: to.index,
             term: to.term,
             first: Some(from.index + 1),
-            time: stamp(wall_ms()),
+            time: stamp(self.clock.now_ms()),
             cluster: cluster.to_owned(),
             packing: self.recipients.packing(),
             follows: from.id,

@@ -4,28 +4,32 @@
 //! election is needed. If two nodes ship for a moment, they write overlapping files of the same log, which is
 //! harmless. A successor resumes where the files in the location end.
 //!
-//! The shipper runs on a thread of its own. `local_source` carries its requests to the event loop.
+//! The shipper runs on a thread of its own. `local_source` carries its requests to the event loop. A call
+//! to a network mount can block that thread forever, so it is abandoned if the location changes.
 
 mod local_source;
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::RecvTimeoutError;
 use std::thread;
 use std::time::Duration;
 
+use anyhow::bail;
 use clap::ValueEnum;
 use quorate_client::address::redacted;
 use quorate_cluster::config::Config;
 use quorate_cluster::{BackupState, Cluster, MemberLiveness};
 use quorate_env::calendar::utc;
-use quorate_env::{Instant, clock, wall_ms};
+use quorate_env::{Instant, clock};
 use quorate_replica::{NodeId, Role};
 use quorate_session::Node;
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
 use self::local_source::{LocalSource, Request, serve_requests};
+use crate::cluster_clock::{ClusterClock, is_in_future};
 use crate::compression::Recipients;
 use crate::expiry::Policy;
 use crate::memory_store::MemoryStore;
@@ -39,6 +43,8 @@ use crate::store::Store;
 
 /// The delay before shipping restarts after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// After a change of the location, the shipper has this long to finish its files in the old one.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the status and the log retention are updated.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// Backups that lag by more than this raise a warning, even while a request to the store hangs.
@@ -115,7 +121,7 @@ impl Settings {
         }
     }
 
-    fn saver(&self, progress: &Progress, simulated: Option<&MemoryStore>) -> anyhow::Result<Saver> {
+    fn saver(&self, schedule: &Schedule, simulated: Option<&MemoryStore>) -> anyhow::Result<Saver> {
         let store = match simulated {
             Some(location) => Store::Memory(location.clone()),
             None => Store::open(&self.to, self.credentials)?,
@@ -126,7 +132,8 @@ impl Settings {
             recipients: Recipients::parse(self.recipients.split([' ', ',']).filter(|key| !key.is_empty()))?,
             policy: self.policy,
             rate: self.rate,
-            progress: progress.clone(),
+            progress: schedule.progress.clone(),
+            clock: ClusterClock::Local(schedule.cluster.clone()),
         })
     }
 }
@@ -185,24 +192,21 @@ impl Schedule {
     fn publish_status(&self, stats: &BackupStats, is_enabled: bool) {
         let mut warnings: Vec<String> = stats.warnings.values().cloned().collect();
 
+        let now_ms = self.cluster.consensus().clock().now_ms();
+        let complete_ms = stats.complete_ms.filter(|ms| !is_in_future(*ms, now_ms));
+        let location = redacted(&self.config.backup_to()).to_string();
+
         // The lag gets a warning of its own only if no other one explains it.
         let has_cause = stats.warnings.keys().any(|kind| *kind != WarningKind::Space);
-        if let Some(complete_ms) = stats.complete_ms
-            && complete_ms + LAG_MAX_MS < wall_ms()
-            && !has_cause
-        {
-            let location = self.config.backup_to();
-            warnings.push(format!(
-                "nothing has been saved to {} since {}",
-                redacted(&location),
-                utc(complete_ms)
-            ));
+        match complete_ms.filter(|ms| ms + LAG_MAX_MS < now_ms && !has_cause) {
+            Some(ms) => warnings.push(format!("nothing has been saved to {location} since {}", utc(ms))),
+            None => warnings.extend(stats.stall_warning(&location)),
         }
 
         self.cluster.set_process_warning("backup", Some(warnings.join("; ")).filter(|text| !text.is_empty()));
         self.cluster.set_backups(BackupState {
             is_enabled,
-            complete_ms: stats.complete_ms,
+            complete_ms,
             since_ms: stats.window.map(|window| window.since_ms),
             oldest_ms: stats.window.map(|window| window.oldest_ms),
         });
@@ -230,24 +234,71 @@ impl Schedule {
             }
             source.policy = settings.policy;
 
-            let keep_running = || {
-                !requests.is_closed()
-                    && self.is_shipping_node()
-                    && Settings::from_config(&self.config) == settings
+            let shipped = match &simulated {
+                Some(location) => self.ship(&settings, source.clone(), Some(location)).await,
+                None => self.ship_on_thread(&settings, source.clone()),
             };
-            let shipped = async {
-                let saver = settings.saver(&self.progress, simulated.as_ref())?;
-                tracing::info!("this node now ships the cluster's backups to {}", redacted(&settings.to));
-                shipper::follow(&saver, &mut source, &keep_running, true).await
-            };
-            if let Err(error) = shipped.await {
+            if let Err(error) = shipped {
                 self.record_failure(&settings, &error);
                 let failed_at = Instant::now();
-                while failed_at.elapsed() < retry_delay && keep_running() {
+                while failed_at.elapsed() < retry_delay && !requests.is_closed() && self.may_ship(&settings) {
                     sleep(POLL_INTERVAL).await;
                 }
             }
         }
+    }
+
+    /// Whether a shipper with these settings is still wanted.
+    fn may_ship(&self, settings: &Settings) -> bool {
+        !self.progress.is_detached()
+            && self.is_shipping_node()
+            && Settings::from_config(&self.config) == *settings
+    }
+
+    /// Runs a shipper until it fails, or is no longer wanted.
+    async fn ship(
+        &self,
+        settings: &Settings,
+        mut source: LocalSource,
+        simulated: Option<&MemoryStore>,
+    ) -> anyhow::Result<()> {
+        let requests = source.requests.clone();
+        let keep_running = || {
+            self.progress.set_active();
+            !requests.is_closed() && self.may_ship(settings)
+        };
+
+        self.progress.set_active();
+        let saver = settings.saver(self, simulated)?;
+        tracing::info!("this node now ships the cluster's backups to {}", redacted(&settings.to));
+        shipper::follow(&saver, &mut source, &keep_running, true).await
+    }
+
+    /// Runs [`Self::ship`] on a new thread, and waits for it. If `backup-to` has changed and the thread does
+    /// not end, it is abandoned. In the same location, a successor would only hang too.
+    fn ship_on_thread(&self, settings: &Settings, source: LocalSource) -> anyhow::Result<()> {
+        let progress = self.progress.detachable();
+        let schedule = Self { progress: progress.clone(), ..self.clone() };
+        let own_settings = settings.clone();
+        let (sender, outcome) = std::sync::mpsc::channel();
+        let ship = move || drop(sender.send(block_on(schedule.ship(&own_settings, source, None))));
+        thread::Builder::new().name("backup-ship".to_owned()).spawn(ship)?;
+
+        let mut wanted_at = Instant::now();
+        while wanted_at.elapsed() < STOP_TIMEOUT {
+            match outcome.recv_timeout(POLL_INTERVAL) {
+                Ok(outcome) => return outcome,
+                Err(RecvTimeoutError::Disconnected) => bail!("the shipper has crashed"),
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+            if self.config.backup_to().to_string() == settings.to {
+                wanted_at = Instant::now();
+            }
+        }
+
+        progress.detach();
+        tracing::warn!("a request to {} has not returned: abandoning it", redacted(&settings.to));
+        Ok(())
     }
 
     /// Warns that the shipper has ended with an error. The same error is logged only once in a row.

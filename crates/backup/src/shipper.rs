@@ -28,6 +28,7 @@ use quorate_replica::backup::position::PositionId;
 use self::base::{Retry, Uploading};
 use self::check::Checking;
 use crate::chain::{BaseBackup, start_of};
+use crate::cluster_clock::is_in_future;
 use crate::positions::Position;
 use crate::progress::WarningKind;
 use crate::runtime::{Runtime, block_on, sleep};
@@ -201,6 +202,12 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             }
 
             if !is_behind {
+                // A node that is cut off has no new entries, like an idle one.
+                if let Err(error) = source.check_contact(&self.saver.clock).await {
+                    self.write_logs()?;
+                    self.write_head()?;
+                    return Err(error);
+                }
                 // The upload thread unparks this one when it makes progress.
                 self.runtime.wait(POLL_INTERVAL, self.uploading.as_mut().map(|upload| &mut upload.job)).await;
             }
@@ -272,7 +279,8 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
         if self.needs_base {
             return;
         }
-        if complete_ms < self.earliest_ms {
+        let now_ms = self.saver.clock.now_ms();
+        if complete_ms < self.earliest_ms && !is_in_future(self.earliest_ms, now_ms) {
             // The next entries reach past the base backup, so they are written at once.
             self.log_written = None;
             return;
@@ -280,7 +288,7 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
 
         self.earliest_ms = 0;
         self.saver.progress.warn(WarningKind::Chain, None);
-        self.saver.progress.set_complete(complete_ms);
+        self.saver.progress.set_complete(complete_ms, now_ms);
     }
 }
 

@@ -4,16 +4,22 @@
 use std::io;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use quorate_client::Client;
 use quorate_client::login::Login;
+use quorate_env::Instant;
 use quorate_replica::backup::position::OwnPosition;
 use quorate_resp::Value;
+
+use crate::cluster_clock::ClusterClock;
 
 /// The timeout for snapshot requests. Writing a large snapshot is slow.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The timeout for all other requests.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// A node that has not been up to date for this long is left. Each node is used for at least as long, so that
+/// the other shards are shipped while one has no quorum.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Describes a snapshot that is ready to be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,6 +63,10 @@ pub(crate) trait Source {
     fn has_current_policy(&self) -> bool {
         true
     }
+    /// Sets `clock` to the cluster's time. Fails if the node is cut off, so that another one should be used.
+    async fn check_contact(&mut self, _clock: &ClusterClock) -> anyhow::Result<()> {
+        Ok(())
+    }
     /// Returns the next entries after `index` of `term`, possibly none. `None` if the node's log does not
     /// continue from there.
     async fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>>;
@@ -78,12 +88,19 @@ pub(crate) struct RemoteSource<'a> {
     connection: Client,
     /// False if the node runs a release without sharding. `None` until it was asked.
     supports_shards: Option<bool>,
+    connected_at: Instant,
 }
 
 impl<'a> RemoteSource<'a> {
     pub(crate) fn connect(login: &'a Login, addr: &str) -> anyhow::Result<Self> {
         let connection = connect(login, addr, REPLY_TIMEOUT)?;
-        Ok(Self { login, addr: addr.to_owned(), connection, supports_shards: None })
+        Ok(Self {
+            login,
+            addr: addr.to_owned(),
+            connection,
+            supports_shards: None,
+            connected_at: Instant::now(),
+        })
     }
 
     pub(crate) fn client(&mut self) -> &mut Client {
@@ -126,6 +143,26 @@ impl Source for RemoteSource<'_> {
             Some(_) => bail!("unexpected reply from the node: {reply:?}"),
             None => Ok(OwnPosition::BeyondEnd),
         }
+    }
+
+    async fn check_contact(&mut self, clock: &ClusterClock) -> anyhow::Result<()> {
+        let reply = match self.connection.expect(&["QUORATE", "BACKUP", "TIME"]) {
+            // Releases up to 0.2.0 report neither their time nor their contact.
+            Err(error) if error.to_string().contains("ERR usage") => return Ok(()),
+            reply => reply.map_err(explain)?,
+        };
+        let Some([time, age]) = reply.as_array() else { bail!("unexpected reply from the node: {reply:?}") };
+        let number = |value: &Value| u64::try_from(value.as_int()?).ok();
+        clock.set(number(time).context("the node did not report its time")?);
+
+        let is_current = number(age).is_some_and(|ms| Duration::from_millis(ms) < CONTACT_TIMEOUT);
+        ensure!(
+            is_current || self.connected_at.elapsed() < CONTACT_TIMEOUT,
+            "the node {} has not reached a quorum for {} seconds, and may lack acknowledged writes",
+            self.addr,
+            CONTACT_TIMEOUT.as_secs()
+        );
+        Ok(())
     }
 
     async fn cluster(&mut self) -> anyhow::Result<String> {

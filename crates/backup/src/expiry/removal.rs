@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_env::calendar::{stamp, utc};
-use quorate_env::wall_ms;
 use quorate_replica::backup::log_archive::Name;
 
 use super::{Expiry, Policy};
@@ -39,7 +38,8 @@ impl Saver {
         is_cancelled: &AtomicBool,
     ) -> anyhow::Result<()> {
         let missing_bytes = self.check_space(listing);
-        let Expiry { files, first, is_early } = Expiry::of(listing, self.policy, wall_ms(), missing_bytes);
+        let Expiry { files, first, is_early } =
+            Expiry::of(listing, self.policy, self.clock.now_ms(), missing_bytes);
         let Some(first) = first else { return Ok(()) };
         if is_early {
             tracing::warn!("the backup location is short of space: the log before {first} expires early");
@@ -100,7 +100,7 @@ impl Saver {
 
         // The warning begins at a margin above the reserve: the size of the recent files, as an estimate of
         // the next ones.
-        let recently = stamp(wall_ms().saturating_sub(NOTICE_MS));
+        let recently = stamp(self.clock.now_ms().saturating_sub(NOTICE_MS));
         let recent_files = listing.files.iter().filter(|(name, _)| name.time >= recently);
         let margin = recent_files.map(|(_, bytes)| bytes).sum::<u64>().max(reserve / 2);
 

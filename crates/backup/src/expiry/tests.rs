@@ -133,3 +133,14 @@ fn a_log_that_expires_early_is_caught() {
     let _bug = quorate_inject::inject(Some(quorate_inject::Bug::BackupsExpireEarly));
     assert!(!covers_last_day(17 * 60_000));
 }
+
+#[test]
+fn keep_counts_days_with_follow() {
+    let expires_within = |follows, hours| {
+        let mut location = Location::new();
+        let policy = Policy::of_command(Some(2), follows);
+        (0..hours).any(|_| location.step(HOUR_MS, policy, 0).files.iter().any(Name::is_backup))
+    };
+    assert!(expires_within(false, 3));
+    assert!(!expires_within(true, 48) && expires_within(true, 60));
+}

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use quorate_cluster::Cluster;
 use quorate_cluster::config::Config;
-use quorate_env::{timeout, wall_ms};
+use quorate_env::timeout;
 use quorate_replica::backup::position::OwnPosition;
 use quorate_session::Node;
 use tokio::sync::{mpsc, oneshot};
@@ -86,6 +86,7 @@ async fn within_timeout<T, E: fmt::Display>(work: impl Future<Output = Result<T,
 }
 
 /// The node in this process, as a [`Source`].
+#[derive(Clone)]
 pub(super) struct LocalSource {
     pub(super) requests: mpsc::UnboundedSender<Request>,
     pub(super) cluster: Cluster,
@@ -135,7 +136,8 @@ impl Source for LocalSource {
     fn caught_up_ms(&mut self, shard: usize) -> u64 {
         // The node was up to date at the time of the last linearizable read that it served.
         let age = self.cluster.groups().get(shard).and_then(|group| group.read_age());
-        age.map_or(0, |age| wall_ms().saturating_sub(age.as_millis() as u64 + 1))
+        let now_ms = self.cluster.consensus().clock().now_ms();
+        age.map_or(0, |age| now_ms.saturating_sub(age.as_millis() as u64 + 1))
     }
 
     fn base_requested_at(&self) -> Option<u64> {

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use quorate_env::{Instant, wall_ms};
+use quorate_env::Instant;
 use quorate_replica::backup::log_archive::Name;
 use quorate_replica::backup::position::PositionId;
 
@@ -116,7 +116,8 @@ impl Shipper<'_, '_> {
         let Some(base) = &self.base else { return false };
 
         // Without a later entry, a new base backup would have the same contents.
-        let is_outdated = base.log_bytes > 0 && base.is_outdated(wall_ms(), self.largest_base_bytes);
+        let is_outdated =
+            base.log_bytes > 0 && base.is_outdated(self.saver.clock.now_ms(), self.largest_base_bytes);
         is_outdated || source.base_requested_at() >= Some(base.name().last)
     }
 

@@ -21,12 +21,15 @@ use crate::window::RestorableWindow;
 const CHECK_TIME_PER_FILE: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(900);
+/// A check that takes longer raises a warning, because no base backup starts meanwhile.
+const CHECK_DURATION_MAX: Duration = Duration::from_secs(900);
 
 /// A check that runs in the background.
 pub(super) struct Checking<'scope> {
     job: Job<'scope, anyhow::Result<Listing>>,
     /// The last shipped entry of each shard when the check started. The listing may lack later files.
     written: Vec<u64>,
+    began: Instant,
 }
 
 impl<'scope> Shipper<'scope, '_> {
@@ -37,6 +40,12 @@ impl<'scope> Shipper<'scope, '_> {
             && let Some(foreign) = self.finish_check(source, finished).await?
         {
             return Ok(Some(foreign));
+        }
+
+        if self.checking.as_ref().is_some_and(|checking| checking.began.elapsed() > CHECK_DURATION_MAX) {
+            let warning = "the backups cannot be checked: a check has not ended after 15 minutes, and \
+                           delays the next base backup";
+            self.saver.progress.warn(WarningKind::Check, Some(warning.to_owned()));
         }
 
         // A listing from during an upload would lack the new base backup.
@@ -65,7 +74,8 @@ impl<'scope> Shipper<'scope, '_> {
 
         let written =
             self.cursors.iter().map(|cursor| cursor.end.as_ref().map_or(0, |end| end.last)).collect();
-        self.checking = Some(Checking { job: self.runtime.spawn("backup-check", check)?, written });
+        let job = self.runtime.spawn("backup-check", check)?;
+        self.checking = Some(Checking { job, written, began: Instant::now() });
         Ok(())
     }
 
@@ -73,7 +83,7 @@ impl<'scope> Shipper<'scope, '_> {
     async fn finish_check(
         &mut self,
         source: &mut impl Source,
-        Checking { job, written }: Checking<'scope>,
+        Checking { job, written, .. }: Checking<'scope>,
     ) -> anyhow::Result<Option<Position>> {
         let listing = job.join().await;
         let warning = listing.as_ref().err().map(|error| format!("the backups cannot be checked: {error:#}"));

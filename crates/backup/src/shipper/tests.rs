@@ -78,6 +78,7 @@ fn a_new_chain_reports_no_time_before_its_base_backup() {
         policy: crate::expiry::Policy::All,
         rate: 100,
         progress: Default::default(),
+        clock: Default::default(),
     };
     let first = std::cell::Cell::new(None);
     let is_unreported = || {

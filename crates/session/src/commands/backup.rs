@@ -42,7 +42,7 @@ const WHICH_SHARD: CommandError = CommandError::fixed(
 );
 const USAGE: CommandError = CommandError::fixed(
     "ERR usage: QUORATE BACKUP NOW | BEGIN | READ offset | CLUSTER | SHARDS | LOG index term [shard] | \
-     POSITION index shard | FORK cluster",
+     POSITION index shard | FORK cluster | TIME",
 );
 const BEHIND: CommandError = CommandError::fixed(
     "CLUSTERDOWN this node cannot determine the last acknowledged write: a backup from it might lack writes",
@@ -61,6 +61,7 @@ const NOT_BEGUN: CommandError =
 /// - `POSITION index shard` returns the term and the running digest of an entry, or nil if the committed log
 ///   ends before it.
 /// - `FORK cluster` replaces that cluster ID with a random one.
+/// - `TIME` returns the cluster's time, and how long ago this node was last up to date in all shards.
 pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let done = match &args[2..] {
         [word] if word.eq_ignore_ascii_case(b"now") => request_base(&node, &connection).await,
@@ -71,6 +72,17 @@ pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec
         }
         [word] if word.eq_ignore_ascii_case(b"shards") => {
             connection.reply(&mut |reply| reply.count(node.backup_shard_count()));
+            Ok(())
+        }
+        [word] if word.eq_ignore_ascii_case(b"time") => {
+            connection.reply(&mut |reply| {
+                reply.array(2);
+                reply.int(node.now_ms().cast_signed());
+                match node.cluster.read_age() {
+                    Some(age) => reply.int(age.as_millis() as i64),
+                    None => reply.null(),
+                }
+            });
             Ok(())
         }
         [word, index, term, shard @ ..] if word.eq_ignore_ascii_case(b"log") && shard.len() <= 1 => {
