@@ -158,9 +158,17 @@ pub struct Behaviour {
     /// A Lua number becomes the shortest command argument that has its value, and a whole number in the field
     /// `double` of a result is a double. When off, 0.1 has 17 digits, and such a result is an empty array.
     pub converts_numbers_as_redis: bool,
-    /// `table.foreach`, `cjson`, `cmsgpack` and results refuse a table that has or has had a key that is hashed
-    /// by its address, as `pairs` does.
+    /// An expiry time in the past and a flush send no DELETE to an origin. Its queue ignores `TRIES`, and
+    /// does not retry a dead-letter job that a newer write has followed.
+    pub protects_origins: bool,
+    /// `table.foreach`, `cjson`, `cmsgpack` and results refuse a table that has or has had a key that is
+    /// hashed by its address, as `pairs` does.
     pub checks_table_order: bool,
+    /// A saga step that a worker has claimed and released with `SILENT` is still compensated.
+    pub compensates_released_steps: bool,
+    /// The retry of a ONCE request gets its recorded reply even while memory is short or an origin's queue is
+    /// full.
+    pub answers_retries_first: bool,
 }
 
 impl Behaviour {
@@ -228,7 +236,10 @@ impl Behaviour {
             skips_unaffected_state: level >= 9,
             answers_remote_calls: level >= 9,
             converts_numbers_as_redis: level >= 9,
+            protects_origins: level >= 9,
             checks_table_order: level >= 9,
+            compensates_released_steps: level >= 9,
+            answers_retries_first: level >= 9,
         }
     }
 }

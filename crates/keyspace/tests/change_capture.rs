@@ -1,7 +1,7 @@
 //! Change data capture into streams and queues, and stream retention.
 
 use quorate_keyspace::{
-    Reply,
+    Reply, WriteLoss,
     acl::DEFAULT_USER,
     batch::{BatchBuilder, Header},
 };
@@ -486,6 +486,104 @@ fn an_origin_receives_only_strings() {
             assert_eq!(node.sent(), expected, "level {level}: {lines}");
         }
     }
+}
+
+#[test]
+fn an_expiry_or_a_flush_deletes_nothing_at_the_origin() {
+    for (lines, old, new) in [
+        ("EXPIRE m:1 0", "m:1-", ""),
+        ("PEXPIREAT m:1 5", "m:1-", ""),
+        ("GETEX m:1 PXAT 5", "m:1-", ""),
+        ("SET m:1 v PXAT 5", "m:1-", "m:1+v"),
+        ("MSETEX 1 m:1 v PXAT 5", "m:1-", "m:1+v"),
+        ("INCREX m:2 PXAT 5", "", "m:2+1"),
+        ("EVAL redis.call('SET','m:1','v');redis.call('EXPIRE','m:1',0) 0", "m:1-", "m:1+v"),
+        ("EVAL redis.call('SET','m:1','v');redis.call('FLUSHALL') 0", "m:1-", "m:1+v"),
+        (
+            "EVAL redis.call('SET','m:1','v','PXAT',5);redis.call('SET','m:1','w');redis.call('DEL','m:1') 0",
+            "m:1-",
+            "m:1-",
+        ),
+        ("EVAL redis.call('EXPIRE','m:1',0);redis.call('SET','m:2','v') 0", "m:1- m:2+v", "m:2+v"),
+    ] {
+        for (level, expected) in [(8, old), (9, new)] {
+            let mut node = with_origin(level);
+            node.all(lines);
+            assert_eq!(node.sent(), expected, "level {level}: {lines}");
+        }
+    }
+}
+
+/// Claims the next write, and returns its token.
+fn claim(replica: &mut Replica) -> String {
+    replica.run(0, "QPOP behind 1000").trim_start_matches('[').split(',').next().unwrap().to_owned()
+}
+
+#[test]
+fn a_dead_letter_does_not_follow_a_newer_write() {
+    for (level, is_newer_sent) in [(8, false), (8, true), (9, false), (9, true)] {
+        let mut node = with_origin(level);
+        for write in ["SET m:1 a", "SET m:1 b", "SET m:2 a"] {
+            node.all(write);
+            let token = claim(&mut node.replica);
+            node.all(&format!("RELEASE behind {token} FATAL"));
+        }
+        node.all("SET m:1 c");
+        if is_newer_sent {
+            assert_eq!(node.sent(), "m:1+c");
+        }
+
+        let is_admitted = |line| node.replica.keyspace.check_origin_retry(&words(line)).is_ok();
+        assert!(is_admitted("QJOB RETRY behind m:2"));
+        assert_eq!(is_admitted("QJOB RETRY behind *"), level == 9);
+        if level == 9 {
+            assert_eq!(node.run("QJOB RETRY behind m:1"), "0");
+            assert_eq!(node.run("QJOB RETRY behind *"), "1");
+        }
+    }
+}
+
+#[test]
+fn the_queue_of_an_origin_ignores_tries() {
+    let mut node = with_origin(9);
+    node.all("QSET behind TRIES 1; SET m:1 v");
+    let token = claim(&mut node.replica);
+    node.all(&format!("RELEASE behind {token} DELAY 0"));
+    assert_eq!(node.sent(), "m:1+v");
+}
+
+#[test]
+fn a_job_that_leaves_without_an_acknowledgement_is_a_loss() {
+    let rejected = Some(WriteLoss::Rejected(b"no".to_vec()));
+    for (line, expected) in [
+        ("QACK behind TOKEN", None),
+        ("RELEASE behind TOKEN", None),
+        ("RELEASE behind TOKEN FATAL REASON no", rejected),
+        ("QJOB ABORT behind m:1", Some(WriteLoss::Unknown)),
+        ("DEL behind", Some(WriteLoss::Unknown)),
+        ("FLUSHALL", Some(WriteLoss::Unknown)),
+        ("\0capture behind ", Some(WriteLoss::Unknown)),
+    ] {
+        let mut replica = with_origin(9).replica;
+        replica.run(0, "QSET behind KEEP 0");
+        replica.run(0, "SET m:1 v");
+        let since = replica.keyspace.index();
+        let line = line.replace("TOKEN", &claim(&mut replica));
+        replica.run_args(0, &words(&line));
+        replica.run(0, "SET m:2 v");
+        assert_eq!(replica.keyspace.origin_loss(0, b"behind", b"m:1", Some(1), since), expected, "{line}");
+
+        let restarted = restore(&replica.snapshot());
+        assert_eq!(restarted.origin_loss(0, b"behind", b"m:1", Some(1), since), Some(WriteLoss::Unknown));
+    }
+}
+
+#[test]
+fn a_queue_with_a_large_write_can_be_restored() {
+    let mut node = with_origin(9);
+    node.all("SETRANGE m:2 2000000 x");
+    let payload = node.read("DUMP behind");
+    assert_eq!(node.replica.run_args(0, &[b"RESTORE", b"copy", b"0", payload.as_bytes().unwrap()]), "+OK");
 }
 
 #[test]

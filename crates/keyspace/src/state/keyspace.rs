@@ -869,7 +869,7 @@ impl Keyspace {
         let events = self.meta.metadata.get(EVENTS_SETTING);
         let events = events.and_then(|text| NotifyFlags::parse(std::str::from_utf8(text).ok()?));
         self.events.notify_flags = events.unwrap_or_default();
-        self.events.cdc.captures = Capture::all(&self.meta);
+        self.events.cdc.set_captures(Capture::all(&self.meta), self.meta.index);
     }
 }
 

@@ -173,7 +173,7 @@ impl<'a> PortableQueue<'a> {
             let mut job = take_job(encoded)?;
             let is_too_new = !level.identifies_jobs && needs_version_8(&job)
                 || !level.checks_dependencies && !job.details().inputs.is_sorted();
-            if is_too_new || !queue.can_append(&job) {
+            if is_too_new || !queue.can_append(&job, level) {
                 return Err(PayloadError::Format);
             }
             overhead += JOB_OVERHEAD_BYTES
@@ -221,7 +221,7 @@ impl<'a> PortableQueue<'a> {
         queue
     }
 
-    fn can_append(&self, job: &Job) -> bool {
+    fn can_append(&self, job: &Job, level: &Behaviour) -> bool {
         let previous = self.jobs.last().map_or(0, |previous| previous.number);
         let owners = if is_finished_saga(job) { 0 } else { self.owners.len() as u64 };
         // All commands of a saga belong to one user.
@@ -235,7 +235,7 @@ impl<'a> PortableQueue<'a> {
             && self.has_valid_dependencies(job)
             && match &job.saga {
                 Some(saga) => is_valid_saga(job, saga),
-                None => is_valid_plain_job(job),
+                None => is_valid_plain_job(job, level),
             }
     }
 
@@ -362,9 +362,14 @@ pub(super) fn has_valid_size(job: &Job) -> bool {
     job.name.len() + tasks.map(text_bytes).sum::<usize>() <= TEXT_BYTES_MAX
 }
 
-fn is_valid_plain_job(job: &Job) -> bool {
+fn is_valid_plain_job(job: &Job, level: &Behaviour) -> bool {
+    // The write to an origin has a whole value, to which the limit of `QADD` does not apply.
+    let is_origin_write = level.protects_origins
+        && job.task.text.starts_with(b"+")
+        && job.task.caller.is_none()
+        && job.name.len() + job.task.group.len() <= TEXT_BYTES_MAX;
     let is_result = matches!(job.state, State::Ended { how: JobOutcome::Done, .. }) && job.result.is_some();
-    has_valid_size(job)
+    (has_valid_size(job) || is_origin_write)
         && (!job.is_finished() || job.is_dead_letter() || is_result)
         && (job.schedule.is_empty() || !job.name.is_empty() && Schedule::parse(&job.schedule).is_some())
 }

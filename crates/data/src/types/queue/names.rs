@@ -116,6 +116,22 @@ impl Queue {
         }
     }
 
+    /// Whether a later job has or had the name of this finished job. Below cluster version 8, a later job
+    /// that has left the queue is unknown.
+    #[must_use]
+    pub fn is_outdated(&self, job: &Job) -> bool {
+        let mut later = self.of_name(&job.name, false).map(|other| other.number);
+        job.details().is_superseded
+            || later.any(|number| number > job.number)
+            || self.last_finished(&job.name) > Some(job.number)
+    }
+
+    /// The job that is claimed with a fencing token.
+    #[must_use]
+    pub fn job_with_token(&self, token: u64) -> Option<&Job> {
+        self.job(self.claimed_job(token)?)
+    }
+
     /// The unnamed job whose generated ID this is.
     #[must_use]
     pub fn with_generated_id(&self, id: &[u8]) -> Option<&Job> {

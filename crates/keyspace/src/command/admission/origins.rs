@@ -5,6 +5,7 @@
 
 use quorate_data::error::CommandError;
 use quorate_data::glob;
+use quorate_data::types::queue::Job;
 use quorate_data::value::Value;
 
 use crate::command::invoke::context::WriteCtx;
@@ -29,6 +30,9 @@ const QUEUE_DENIED: CommandError = CommandError::fixed(
 const INDIRECT_DENIED: CommandError = CommandError::fixed(
     "NOPERM below cluster version 7, a user that can write the queue of an origin but not all its keys \
      cannot run scripts or add jobs with CALL",
+);
+const RETRY_REFUSED: CommandError = CommandError::fixed(
+    "ERR the retry could send an older value after a newer one: write the key again, or run QUORATE UPGRADE",
 );
 const SWAP_REFUSED: CommandError =
     CommandError::fixed("ERR SWAPDB cannot exchange database 0 while its writes are sent to an origin");
@@ -82,6 +86,36 @@ impl Keyspace {
                 && !self.may_write_prefix(user, &capture.pattern)
         };
         if runs_commands && self.origin_captures().any(could_forge) { Err(INDIRECT_DENIED) } else { Ok(()) }
+    }
+
+    /// Checks a `QJOB RETRY` at the shard of its queue before it enters the log. From cluster version 9 on,
+    /// apply skips the outdated jobs instead.
+    ///
+    /// # Errors
+    /// If it could send an older value of a key to an origin after a newer one.
+    pub fn check_origin_retry(&self, args: &[&[u8]]) -> Outcome {
+        let args = unwrap_once(args);
+        let [_, what, key, ids @ ..] = args else { return Ok(()) };
+        let is_retry = what.eq_ignore_ascii_case(b"RETRY")
+            && resolve_any(args).is_some_and(|command| command.effects.change == Change::ManageJobs);
+        if !is_retry || self.level().protects_origins || !self.queues_for_origin(ORIGIN_DB, key) {
+            return Ok(());
+        }
+        // Nothing here shows whether a newer write has followed.
+        if !self.level().identifies_jobs || self.is_metadata_only() {
+            return Err(RETRY_REFUSED);
+        }
+
+        let Some(queue) = self.queue(ORIGIN_DB, key) else { return Ok(()) };
+        let is_outdated = |job: &Job| job.is_dead_letter() && queue.is_outdated(job);
+        let has_outdated = match ids {
+            [b"*"] => queue.jobs_from(0).any(is_outdated),
+            _ => {
+                let numbers = ids.iter().flat_map(|id| queue.find_to_manage(id, self.level()));
+                numbers.filter_map(|number| queue.job(number)).any(is_outdated)
+            }
+        };
+        if has_outdated { Err(RETRY_REFUSED) } else { Ok(()) }
     }
 
     fn check_origin_queues(&self, user: u64, command: &Command, args: &[&[u8]]) -> Outcome {

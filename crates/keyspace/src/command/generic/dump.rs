@@ -189,7 +189,7 @@ pub(crate) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     };
     value.expire_members(&rules, now_ms);
     if value.is_empty() || expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
-        ctx.delete(key);
+        ctx.expire_now(key);
     } else {
         notify_replaced(ctx, ctx.db(), key);
         ctx.set(key, value, expire_at_ms.map_or(Expiry::Clear, Expiry::At));

@@ -44,6 +44,7 @@ impl Keyspace {
                 }
             }
             for (hash, key) in keys {
+                self.keep_pending_value(db, key.as_bytes());
                 has_removed |= self.remove(db, hash, key.as_bytes());
             }
         }

@@ -170,9 +170,7 @@ fn expire_generic(
             ctx.set_expiry(key, Some(when_ms));
             ctx.notify(NotifyFlags::GENERIC, "expire", key);
         }
-        _ => {
-            ctx.delete(key);
-        }
+        _ => ctx.expire_now(key),
     }
     reply.int(1);
     Ok(())

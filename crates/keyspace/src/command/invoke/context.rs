@@ -510,6 +510,19 @@ impl<'a> WriteCtx<'a> {
         is_gone
     }
 
+    /// Like [`Self::delete`], for an expiry time in the past. The origin of the key keeps its value.
+    pub(crate) fn expire_now(&mut self, key: &[u8]) {
+        if !self.keyspace.hides_removal_from_origin(self.db, key) {
+            self.delete(key);
+            return;
+        }
+
+        self.keyspace.keep_pending_value(self.db, key);
+        self.keyspace.events.cdc.is_fill = true;
+        self.delete(key);
+        self.keyspace.events.cdc.is_fill = false;
+    }
+
     /// Deletes a key whose value has lost its last element: no empty value is ever stored, apart from
     /// streams.
     pub fn delete_if_empty(&mut self, key: &[u8]) -> bool {

@@ -98,10 +98,13 @@ pub(crate) fn once(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
     if ctx.keyspace.hides_internal_commands() && command::lookup_internal(line[0]).is_some() {
         return Err(command::unknown_command(line));
     }
-    if ctx.keyspace.lacks_memory_for(line).is_some() {
+    // A refusal says that nothing was applied, which is not true of a retry.
+    let is_retry = ctx.keyspace.level().answers_retries_first
+        && ctx.keyspace.meta.sessions.has_result(number.session, number.n);
+    if !is_retry && ctx.keyspace.lacks_memory_for(line).is_some() {
         return Err(CommandError::OOM);
     }
-    if ctx.keyspace.is_write_behind_full(ctx.db(), line) {
+    if !is_retry && ctx.keyspace.is_write_behind_full(ctx.db(), line) {
         return Err(ORIGIN_BACKLOG_FULL);
     }
     let (db, may_block, mut random) = (ctx.db(), ctx.may_block(), ctx.random());
@@ -187,6 +190,12 @@ impl Keyspace {
     pub fn check_session(&self, user: u64, session: &[u8]) -> Result<(), CommandError> {
         let token = parse_i64(session).and_then(|token| u64::try_from(token).ok());
         token.map_or(Ok(()), |token| self.check_owner(user, token))
+    }
+
+    /// Whether this shard has the result of a ONCE request.
+    #[must_use]
+    pub fn has_once_result(&self, session: u64, n: u64) -> bool {
+        self.meta.sessions.result(session, n).is_some()
     }
 
     /// Whether the user may read and change the ONCE sessions of other users.

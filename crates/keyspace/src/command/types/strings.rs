@@ -307,6 +307,9 @@ fn store(ctx: &mut WriteCtx<'_>, key: &[u8], value: &[u8], expiry: Expiry) {
     }
     if is_over {
         ctx.notify(NotifyFlags::EXPIRED, "expired", key);
+        if !ctx.keyspace.events.cdc.is_fill {
+            ctx.keyspace.keep_written_value(ctx.db(), key, || Str::new(value));
+        }
     }
 }
 
@@ -348,9 +351,7 @@ pub(crate) fn getex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let expiry = lifetime.expiry("getex", ctx.time_ms())?;
     reply_string(Some(string), reply);
     match expiry {
-        _ if is_expired(expiry, ctx.time_ms()) => {
-            ctx.delete(key);
-        }
+        _ if is_expired(expiry, ctx.time_ms()) => ctx.expire_now(key),
         Expiry::At(deadline_ms) => {
             ctx.set_expiry(key, Some(deadline_ms));
             ctx.notify(NotifyFlags::GENERIC, "expire", key);

@@ -9,7 +9,7 @@
 //! its subscribers.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_data::error::CommandError;
@@ -19,12 +19,14 @@ use quorate_data::rdb;
 use quorate_data::size::JOB_BYTES;
 use quorate_data::types::queue::{Job, Queue, Settings, Task};
 use quorate_data::types::stream::{RequestedId, Stream};
+use quorate_data::types::string::Str;
 use quorate_data::value::Value;
 use quorate_data::varint::{put_bytes, put_varint, take_bytes, take_varint};
 use quorate_inject::{Bug, is_injected};
 use smallvec::SmallVec;
 
 use super::events::NotifyFlags;
+use super::origin_losses::OriginLosses;
 use crate::state::catalog::users::NODE_USER;
 use crate::state::keyspace::{Expiry, Keyspace, Meta};
 use crate::state::regions::recorder::EFFECT_COPIES;
@@ -46,6 +48,9 @@ const REMOVALS: [&str; 6] = ["del", "expired", "evicted", "rename_from", "move_f
 const REPLACEMENTS: [&str; 4] = ["rename_to", "move_to", "copy_to", "restore"];
 /// The length limit of a change stream that has no configured retention.
 pub(crate) const DEFAULT_STREAM_LEN: u64 = 1_000_000;
+
+/// The `TRIES` of an origin's queue. The origin must get a write, however long it is down.
+pub(crate) const ORIGIN_TRIES: u64 = u32::MAX as u64;
 
 pub(crate) const ORIGIN_BACKLOG_FULL: CommandError =
     CommandError::fixed("OVERLOADED too many writes wait for the source of this key: nothing was applied");
@@ -187,11 +192,43 @@ pub(crate) struct CaptureBuffer {
     /// Memory is short while the steps of a cross-shard transaction run. The steps themselves are never
     /// refused.
     pub(crate) participant_lacks_memory: bool,
-    /// The current command stores a response of the origin, which must not be written back.
+    /// The current change concerns only the cache, so the origin must not get it: a fill or an expiry.
     pub(crate) is_fill: bool,
+    /// Written strings that have expired or were flushed before their jobs were added. The origin gets them.
+    vanished: BTreeMap<DbKey, Str>,
+    pub(crate) losses: OriginLosses,
 }
 
 impl CaptureBuffer {
+    /// Replaces the captures, in or after the entry `index`.
+    pub(crate) fn set_captures(&mut self, captures: Arc<[Capture]>, index: u64) {
+        let is_of_origin = |capture: &&Capture| capture.into == CaptureTarget::Queue;
+        if !captures.iter().filter(is_of_origin).eq(self.captures.iter().filter(is_of_origin)) {
+            self.losses.restart_after(index);
+        }
+        self.captures = captures;
+    }
+
+    /// Whether the writes of a key are sent to an origin.
+    pub(crate) fn has_origin(&self, db: usize, key: &[u8]) -> bool {
+        self.captures.iter().any(|capture| capture.into == CaptureTarget::Queue && capture.matches(db, key))
+    }
+
+    /// The string that the origin gets for a key that has vanished since it was written.
+    pub(crate) fn vanished_value(&self, db: usize, key: &[u8]) -> Option<&Str> {
+        if self.vanished.is_empty() { None } else { self.vanished.get(&(db, key.into())) }
+    }
+
+    /// Called before a key loses this value in the entry `index`, also if it has expired.
+    #[inline]
+    pub(in crate::state) fn queue_removed(&mut self, index: u64, db: usize, key: &[u8], value: &Value) {
+        if let Value::Queue(queue) = value
+            && self.capture_at(db, key).is_some()
+        {
+            self.losses.discarded(index, key, queue.len());
+        }
+    }
+
     pub(crate) fn event(&mut self, class: NotifyFlags, event: &'static str, db: usize, key: &[u8]) {
         if class.contains(NotifyFlags::EXPIRED) && is_injected(Bug::ExpiryNotCaptured) {
             return;
@@ -209,6 +246,12 @@ impl CaptureBuffer {
                 && !class.intersects(NotifyFlags::EXPIRED | NotifyFlags::EVICTED)
                 && !NON_VALUE_EVENTS.contains(&event);
             let is_of_string = class.contains(NotifyFlags::STRING);
+            if is_new
+                && !self.vanished.is_empty()
+                && (is_of_string || REMOVALS.contains(&event) || REPLACEMENTS.contains(&event))
+            {
+                self.vanished.remove(&(db, key.into()));
+            }
             self.pending.push(PendingChange {
                 event,
                 db,
@@ -227,12 +270,7 @@ impl CaptureBuffer {
     /// Called before a key loses this value.
     #[inline]
     pub(in crate::state) fn value_removed(&mut self, db: usize, key: &[u8], value: &Value) {
-        if self
-            .captures
-            .iter()
-            .any(|capture| capture.into == CaptureTarget::Queue && capture.matches(db, key))
-            && matches!(value, Value::String(_))
-        {
+        if self.has_origin(db, key) && matches!(value, Value::String(_)) {
             self.strings_removed.insert((db, key.into()));
         }
     }
@@ -305,11 +343,50 @@ impl Keyspace {
     #[inline]
     pub(in crate::state) fn on_value_taken(&mut self, db: usize, key: &[u8], value: &mut Value) {
         self.events.cdc.value_removed(db, key, value);
+        self.events.cdc.queue_removed(self.meta.index, db, key, value);
         if let Value::Stream(stream) = value
             && self.level().bounds_captures
             && self.capture_at(db, key).is_some()
         {
             stream.note_capture_ended();
+        }
+    }
+
+    /// Whether the expiry and the flush of a key must be kept from an origin.
+    pub(crate) fn hides_removal_from_origin(&self, db: usize, key: &[u8]) -> bool {
+        self.events.cdc.has_origin(db, key) && self.level().protects_origins
+    }
+
+    /// Keeps a written string for the origin, although the cache does not keep it.
+    pub(crate) fn keep_written_value(&mut self, db: usize, key: &[u8], value: impl FnOnce() -> Str) {
+        if self.hides_removal_from_origin(db, key) {
+            self.events.cdc.vanished.insert((db, key.into()), value());
+        }
+    }
+
+    /// Called before a key expires or is flushed. A script may have written it, and adds its jobs at its end.
+    pub(crate) fn keep_pending_value(&mut self, db: usize, key: &[u8]) {
+        if !self.events.cdc.pending.is_empty()
+            && self.hides_removal_from_origin(db, key)
+            && let Some(Value::String(text)) = self.live(db, self.hash(key), key).map(|record| &record.value)
+        {
+            let text = text.clone();
+            self.keep_written_value(db, key, || text);
+        }
+    }
+
+    /// Calls [`Self::keep_pending_value`] for the keys that were written since the last flush of a database.
+    pub(in crate::state) fn keep_pending_values(&mut self, db: usize) {
+        let cdc = &self.events.cdc;
+        if !cdc.captures.iter().any(|capture| capture.into == CaptureTarget::Queue && capture.db == db) {
+            return;
+        }
+
+        let of_database = cdc.pending.iter().rev().filter(|change| change.db == db);
+        let recent = of_database.take_while(|change| change.event != "flushdb");
+        let keys = recent.filter(|change| change.is_for_origin).filter_map(|change| change.key.clone());
+        for key in BTreeSet::from_iter(keys) {
+            self.keep_pending_value(db, &key);
         }
     }
 
@@ -423,6 +500,7 @@ impl Keyspace {
         cdc.uncharged_bytes = 0;
         cdc.strings_removed.clear();
         cdc.replaced.clear();
+        cdc.vanished.clear();
         cdc.may_be_gone = false;
     }
 
@@ -551,15 +629,20 @@ impl Keyspace {
                 change.is_string_command
                     || self.events.cdc.strings_removed.contains(&(change.db, name.into()))
             };
-            let text = match self.live(change.db, self.hash(name), name).map(|record| &record.value) {
-                Some(Value::String(text)) => {
+            let value = self.live(change.db, self.hash(name), name).map(|record| &record.value);
+            let string = match value {
+                Some(Value::String(text)) => Some(text),
+                _ => self.events.cdc.vanished_value(change.db, name),
+            };
+            let text = match (string, value) {
+                (Some(text), _) => {
                     known.steps += text.len() as u64 / BYTES_PER_STEP;
                     [b"+", text.bytes(&mut [0; I64_TEXT_BYTES_MAX])].concat()
                 }
                 // An origin stores strings. It loses a key only when the key loses a string.
                 _ if is_level_7 => held_string().then(|| b"-".to_vec())?,
-                None => b"-".to_vec(),
-                Some(_) => return None,
+                (None, None) => b"-".to_vec(),
+                (None, Some(_)) => return None,
             };
             return Some(SmallVec::from([name.into(), text.into()]));
         };
@@ -656,8 +739,7 @@ impl Keyspace {
         }
         if capture.into == CaptureTarget::Queue && self.live(db, hash, key).is_none() {
             let mut queue = Box::<Queue>::default();
-            // The origin must get the write, however long it is down.
-            queue.set_settings(Settings { tries: u64::from(u32::MAX), ..queue.settings() });
+            queue.set_settings(Settings { tries: ORIGIN_TRIES, ..queue.settings() });
             self.set(db, hash, key, Value::Queue(queue), Expiry::Clear);
         }
         match (self.modify(db, hash, key), capture.into, words) {

@@ -222,6 +222,7 @@ impl Keyspace {
         let Database { table, changed_keys, locks, .. } = &mut self.databases[db];
         let (keys, record) = (table.len(), table.at_mut(place));
         let is_lock = matches!(value, Value::Lock(_));
+        self.events.cdc.queue_removed(self.meta.index, db, key, &record.value);
         if !is_past {
             self.events.cdc.value_removed(db, key, &record.value);
         }
@@ -353,6 +354,8 @@ impl Keyspace {
             }
             return;
         }
+        self.keep_pending_values(db);
+        self.note_flushed_queues(db);
         let version = self.record_change(Effect::Flush, db, 0);
         self.events.cdc.database("flushdb", db);
         if self.can_undo()

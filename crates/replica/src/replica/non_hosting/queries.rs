@@ -5,7 +5,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::only_element;
 use quorate_keyspace::{
     BlockedOn, CommandError, JobStatus, KeyVersion, Keyspace, LargeValue, Listing, ListingQuery, ReadOutcome,
-    RemoteAnswers, RemoteCalls, RemoteRead, Reply, SlotMap, TxnId, Weights,
+    RemoteAnswers, RemoteCalls, RemoteRead, Reply, SlotMap, TxnId, Weights, WriteLoss,
 };
 use quorate_resp::Protocol;
 use serde::de::DeserializeOwned;
@@ -142,6 +142,18 @@ queries! {
     /// The key names for a KEYS, SCAN or DBSIZE in a transaction. It needs cluster version 9.
     ListKeys: fn list_keys(state, query: ListingQuery, bytes_max: usize) -> Option<Listing> {
         state.list_keys(&query, bytes_max)
+    }
+
+    /// The applied index, and whether the shard has the result of a ONCE request. It needs cluster version 9.
+    BeforeWrite: fn before_write(state, request: Option<(u64, u64)>) -> (u64, bool) {
+        (state.index(), request.is_some_and(|(session, n)| state.has_once_result(session, n)))
+    }
+
+    /// What may have kept a write from its origin, from the entry `since` on. It needs cluster version 9.
+    OriginLoss: fn origin_loss(
+        state, db: usize, queue: Vec<u8>, key: Vec<u8>, number: Option<u64>, since: u64
+    ) -> Option<WriteLoss> {
+        state.origin_loss(db, &queue, &key, number, since)
     }
 }
 

@@ -40,16 +40,21 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if !retries && !aborts && !is(what, "CANCEL") {
         return Err(CommandError::SYNTAX);
     }
+    let skips_outdated = retries && level.protects_origins && ctx.keyspace.queues_for_origin(ctx.db(), key);
     let Some(queue) = ctx.get_queue(key)? else {
         reply.int(0);
         return Ok(());
     };
     let is_allowed = |job: &Job| !retries || ctx.keyspace.may_retry(job);
+    // An older value must not follow a newer one to an origin.
+    let is_current = |job: &Job| !(skips_outdated && queue.is_outdated(job));
     let cancels_schedules = level.supports_job_workflows;
     let meant: Vec<u64> = match ids {
         [b"*"] => {
             let is_meant = |job: &&Job| match job.state {
-                State::Ended { how, .. } => retries && how == JobOutcome::DeadLetter && is_allowed(job),
+                State::Ended { how, .. } => {
+                    retries && how == JobOutcome::DeadLetter && is_allowed(job) && is_current(job)
+                }
                 State::Claimed { .. } if !aborts => !retries && cancels_schedules && !job.schedule.is_empty(),
                 _ => !retries && !job.is_compensating(),
             };
@@ -66,7 +71,10 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             reply.set_scanned(visited * LOOKUP_STEPS);
             numbers
         }
-        ids => ids.iter().flat_map(|id| queue.find_to_manage(id, level)).collect(),
+        ids => {
+            let numbers = ids.iter().flat_map(|id| queue.find_to_manage(id, level));
+            numbers.filter(|number| queue.job(*number).is_none_or(is_current)).collect()
+        }
     };
     if !meant.iter().filter_map(|number| queue.job(*number)).all(is_allowed) {
         return Err(NOT_RETRIED);
@@ -76,6 +84,7 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if !meant.is_empty()
         && let Some(queue) = ctx.modify_queue(key)?
     {
+        let unfinished = queue.len();
         let mut done = |number: &u64| {
             if retries {
                 queue.resume(*number) || queue.retry(*number, now_ms)
@@ -86,6 +95,8 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             }
         };
         count = meant.iter().filter(|number| done(number)).count();
+        let discarded = unfinished.saturating_sub(queue.len());
+        ctx.keyspace.note_discarded_jobs(ctx.db(), key, discarded);
     }
     reply.count(count);
     Ok(())

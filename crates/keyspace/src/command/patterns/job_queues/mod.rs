@@ -27,7 +27,7 @@ use quorate_data::level::Behaviour;
 use quorate_data::number::parse_i64;
 use quorate_data::size::QUEUE_BYTES;
 use quorate_data::types::queue::{
-    Job, Queue, QueueTime, Rate, ReleaseMode, Schedule, TASK_NAME_BYTES_MAX, TRIES_LIMIT_MAX, Task,
+    Job, Queue, QueueTime, Rate, ReleaseMode, Schedule, Settings, TASK_NAME_BYTES_MAX, TRIES_LIMIT_MAX, Task,
 };
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
@@ -37,6 +37,7 @@ use crate::command::estimates::SORT_STEPS;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::state::keyspace::{Expiry, Keyspace};
+use crate::state::observers::change_capture::ORIGIN_TRIES;
 use crate::state::observers::events::NotifyFlags;
 
 type Outcome = Result<(), CommandError>;
@@ -105,9 +106,18 @@ impl Keyspace {
 fn queue_of<'a>(ctx: &'a mut WriteCtx<'_>, key: &[u8]) -> Result<&'a mut Queue, CommandError> {
     if ctx.get_queue(key)?.is_none() {
         ctx.keyspace.charge_bytes(QUEUE_BYTES, 0);
-        ctx.set(key, Value::Queue(Box::default()), Expiry::Clear);
+        let mut queue = Box::<Queue>::default();
+        if has_unlimited_tries(ctx, key) {
+            queue.set_settings(Settings { tries: ORIGIN_TRIES, ..queue.settings() });
+        }
+        ctx.set(key, Value::Queue(queue), Expiry::Clear);
     }
     ctx.modify_queue(key)?.ok_or(NO_QUEUE)
+}
+
+/// Whether a queue holds the writes of an origin, which are never given up.
+fn has_unlimited_tries(ctx: &WriteCtx<'_>, key: &[u8]) -> bool {
+    ctx.keyspace.level().protects_origins && ctx.keyspace.queues_for_origin(ctx.db(), key)
 }
 
 fn schedule(text: &[u8], level: &Behaviour) -> Result<Schedule, CommandError> {
@@ -357,12 +367,23 @@ pub(crate) fn release(ctx: &mut WriteCtx<'_>) -> Result<bool, CommandError> {
             _ => return Err(CommandError::SYNTAX),
         }
     }
-    let now_ms = ctx.time_ms();
-    if let Some(queue) = ctx.modify_queue(key)? {
-        if how != ReleaseMode::Silent {
-            queue.set_trace(token, trace);
+    let (now_ms, reason) = (ctx.time_ms(), &reason[..reason.len().min(1000)]);
+    let is_of_origin = ctx.keyspace.queues_for_origin(ctx.db(), key);
+    let Some(queue) = ctx.modify_queue(key)? else { return Ok(true) };
+    let write =
+        queue.job_with_token(token).filter(|_| is_of_origin).map(|job| (job.name.clone(), job.number));
+    if how != ReleaseMode::Silent {
+        queue.set_trace(token, trace);
+    }
+    queue.release_claim(token, how, now_ms, pause_ms, reason);
+
+    if let Some((name, number)) = write.filter(|(_, number)| queue.job(*number).is_none_or(Job::is_finished))
+    {
+        let index = ctx.keyspace.index();
+        match how == ReleaseMode::Fatal {
+            true => ctx.keyspace.events.cdc.losses.rejected(index, key, &name, number, reason),
+            false => ctx.keyspace.events.cdc.losses.discarded(index, key, 1),
         }
-        queue.release_claim(token, how, now_ms, pause_ms, &reason[..reason.len().min(1000)]);
     }
     Ok(true)
 }
@@ -392,6 +413,9 @@ pub(crate) fn qset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             option if is(option, "GROUPRATE") => settings.group_rate = rate(value, next()?)?,
             _ => return Err(CommandError::SYNTAX),
         }
+    }
+    if has_unlimited_tries(ctx, key) {
+        settings.tries = ORIGIN_TRIES;
     }
     let queue = queue_of(ctx, key)?;
     reply.set_scanned(queue.groups_affected_by(&settings) as u64 * 2 * SORT_STEPS);

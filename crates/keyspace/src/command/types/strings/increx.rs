@@ -242,7 +242,12 @@ fn increment<N: Number>(
 fn store(ctx: &mut WriteCtx<'_>, value: Str, expiry: Expiry, event: &'static str) {
     let key = ctx.arg(1);
     if is_expired(expiry, ctx.time_ms()) {
-        if ctx.keyspace.level().follows_redis_8_8 {
+        if ctx.keyspace.hides_removal_from_origin(ctx.db(), key) {
+            // The origin gets the new value, as it would with a TTL of 1 ms.
+            ctx.set(key, value, Expiry::Clear);
+            ctx.notify(NotifyFlags::STRING, event, key);
+            ctx.expire_now(key);
+        } else if ctx.keyspace.level().follows_redis_8_8 {
             ctx.delete(key);
         } else {
             ctx.remove(key);
