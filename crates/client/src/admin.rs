@@ -1,5 +1,6 @@
 //! Typed wrappers for the administrative `QUORATE` commands.
 
+use std::io::Write as _;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -301,6 +302,38 @@ pub fn cluster(client: &mut Client) -> Option<String> {
 /// The cluster version in force, if the node reports it.
 pub fn cluster_version(client: &mut Client) -> Option<u64> {
     Fields(&client.expect(&["QUORATE", "STATUS"]).ok()?).number("level")
+}
+
+/// The key prefixes of the cache origins to which a node sends writes. `config` is the name of CONFIG. If the
+/// node refuses that command, this prints a warning and returns none.
+///
+/// # Errors
+/// If the connection fails.
+pub fn written_origins(client: &mut Client, config: &str) -> io::Result<Vec<String>> {
+    let reply = client.call(&[config, "GET", "origin"])?;
+    if let Some(why) = reply.as_error() {
+        writeln!(
+            io::stderr(),
+            "warning: the keys of cache origins with write= cannot be left out, because CONFIG GET origin \
+             has failed: {why}"
+        )?;
+    }
+    let text = reply.as_array().and_then(|pair| pair.get(1)?.as_str());
+    Ok(prefixes_with_writes(text.unwrap_or_default()))
+}
+
+/// Parses any number of `PREFIX URL [ttl=MS] [write=behind|through]`.
+fn prefixes_with_writes(text: &str) -> Vec<String> {
+    let mut words = text.split_ascii_whitespace().peekable();
+    let mut prefixes = Vec::new();
+    while let (Some(prefix), Some(_url)) = (words.next(), words.next()) {
+        while let Some(option) = words.next_if(|word| word.contains('=')) {
+            if option.starts_with("write=") {
+                prefixes.push(prefix.to_owned());
+            }
+        }
+    }
+    prefixes
 }
 
 /// Runs QUORATE DIGEST.

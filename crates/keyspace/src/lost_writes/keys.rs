@@ -1,5 +1,6 @@
 //! Translates the keys that a command has changed, each in the way that the command's record names.
 
+use quorate_data::number::I64_TEXT_BYTES_MAX;
 use quorate_data::rdb::Version;
 use quorate_data::value::Value;
 use quorate_script::Sha;
@@ -10,7 +11,7 @@ use super::modules::{put_filter, put_items, put_json};
 use super::scripts::EVICT;
 use super::strings::put_string;
 use super::ttls::SUSPENDED_MS;
-use crate::command::Repeat;
+use crate::command::{Change, Repeat};
 use crate::psync::translate::KeyWriter;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::observers::psync_journal::{Journal, OldKey};
@@ -120,7 +121,8 @@ impl Keyspace {
         for (at, old) in &touched {
             let change = KeyChange { at, old, new: self.record_at(at) };
             let has_changed = old.existed || change.new.is_some();
-            let is_due = has_changed && !self.defer(journal, cause, &change);
+            let is_due =
+                has_changed && !self.is_cache_upkeep(cause, &change) && !self.defer(journal, cause, &change);
             journal.deferred().note_acknowledgement(cause, &change);
             journal.observe_consumed(cause, &change);
             if is_due {
@@ -157,6 +159,22 @@ impl Keyspace {
         }
     }
 
+    /// Whether a change only fills a key from its origin, or drops that copy. A replay would send it there.
+    fn is_cache_upkeep(&self, cause: &Cause<'_>, change: &KeyChange<'_>) -> bool {
+        let cdc = &self.events.cdc;
+        let is_fill = cdc.is_fill && cause.effects.change == Change::Set;
+        let is_dropped = matches!(change.values(), (Some(Value::String(_)), None))
+            && matches!(cause.repeat, Repeat::Eviction | Repeat::Expiry);
+        (is_fill || is_dropped) && cdc.has_origin(change.db(), change.key())
+    }
+
+    /// Whether a change leaves a string that is sent to an origin. The file has the whole string, because it
+    /// lacks the fill that an increment or an append has built on.
+    fn is_origin_write(&self, change: &KeyChange<'_>) -> bool {
+        matches!(change.new_value(), Some(Value::String(_)))
+            && self.events.cdc.has_origin(change.db(), change.key())
+    }
+
     /// Writes the commands that repeat the changes of one command.
     fn put_effects(&self, journal: &mut Journal, cause: &mut Cause<'_>, changes: &[KeyChange<'_>]) {
         let first = &changes[0];
@@ -164,9 +182,12 @@ impl Keyspace {
             // The target makes such changes itself.
             Repeat::Implicit => {}
             Repeat::Eviction => changes.iter().for_each(|change| self.put_eviction(journal, change)),
+            Repeat::Expiry => changes.iter().for_each(|change| self.put_expiry(journal, cause, change)),
+            _ if changes.iter().any(|change| self.is_origin_write(change)) => {
+                changes.iter().for_each(|change| self.put_value(journal, cause, change))
+            }
             Repeat::Value => changes.iter().for_each(|change| self.put_value(journal, cause, change)),
             Repeat::Rename => self.put_rename(journal, cause, changes),
-            Repeat::Expiry => changes.iter().for_each(|change| self.put_expiry(journal, cause, change)),
             Repeat::Json(write) => changes.iter().for_each(|change| put_json(journal, cause, write, change)),
             Repeat::Filter(write) => put_filter(journal, cause, write, first),
             Repeat::BloomItems => put_items(journal, cause, first),
@@ -186,14 +207,18 @@ impl Keyspace {
 
     /// Writes the whole new value of a key with its TTL, or its deletion.
     fn put_value(&self, journal: &mut Journal, cause: &Cause<'_>, change: &KeyChange<'_>) {
-        if put_string(journal, cause, change) {
+        if !self.is_origin_write(change) && put_string(journal, cause, change) {
             return;
         }
 
         journal.deferred().ttls.remove(change.at);
         let mut out = change.writer(journal);
         match change.new {
-            None => out.line("DEL", &[]),
+            None => match self.events.cdc.vanished_value(change.db(), change.key()) {
+                // The write had an expiry time in the past, and was no deletion.
+                Some(text) => out.line("SET", &[text.bytes(&mut [0; I64_TEXT_BYTES_MAX]), b"PXAT", b"1"]),
+                None => out.line("DEL", &[]),
+            },
             Some(record) if matches!(record.value, Value::String(_)) => out.whole(record),
             Some(record) => {
                 let payload = self.payload_of(&record.value);

@@ -40,6 +40,24 @@ fn skip(number: u64) -> Options {
 }
 
 #[test]
+fn an_origin_gets_no_fill_or_eviction_and_a_write_only_by_its_number() {
+    let fill = |key| format!("GETLEASE {key} 1000; SET {key} 5 IFTOKEN $");
+    let lost = format!("\0evict m:1; EXPIRE m:2 0; {}; {}; INCR m:4; SET plain 1", fill("m:3"), fill("m:4"));
+    let shared = "MSET m:1 1 m:2 1; \0capture origin:m: m:";
+    let (mut target, file) = Fork::before_replay(&parse(shared), &parse(&lost), &[]);
+    assert_eq!(file.len(), 2);
+
+    let options = Options { origins: vec!["m:".into()], overwrites_all: true, ..Options::default() };
+    let mut replay = Replay { file: &file, batch_writes: 1, done: 0 };
+    assert_eq!(replay.run(&mut target, options.clone(), 2).len(), 1);
+    assert_eq!(integer(&mut target, "EXISTS origin:m:"), 0);
+    assert_eq!(integer(&mut target, "EXISTS plain"), 1);
+
+    assert!(replay.run(&mut target, Options { overwrite: [1].into(), ..options }, 2).is_empty());
+    assert_eq!(integer(&mut target, "INCRBY m:4 0"), 6);
+}
+
+#[test]
 fn an_addition_that_relied_on_its_key_does_not_undo_a_removal() {
     for (shared, lost) in [
         ("SADD k a", "SADD k a b"),

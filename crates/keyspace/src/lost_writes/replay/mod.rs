@@ -63,10 +63,12 @@ pub struct Options {
     /// The writes to apply although they would be withheld.
     pub overwrite: BTreeSet<u64>,
     /// Applies all writes that would be withheld, except over a user or a setting that the cluster may have
-    /// changed.
+    /// changed, and except those that an origin would get.
     pub overwrites_all: bool,
     /// A missing key counts as unchanged unless the node has a record of its deletion.
     pub creates_missing: bool,
+    /// The prefixes of the keys in database 0 whose writes the cluster sends to an origin.
+    pub origins: Vec<String>,
 }
 
 /// What becomes of a write.
@@ -205,6 +207,15 @@ impl Hazard {
 }
 
 impl Footprint {
+    /// Whether the write may change a key of an origin, or its queue. The cluster cannot know what the origin
+    /// has stored since, and the files of release 0.2.0 also have fills and evictions as writes.
+    fn may_reach_origin(&self, prefix: &str) -> bool {
+        let is_of_origin = |key: &[u8]| {
+            key.starts_with(prefix.as_bytes()) || key.strip_prefix(b"origin:") == Some(prefix.as_bytes())
+        };
+        self.is_unbounded || self.written_keys().any(|(db, key)| *db == 0 && is_of_origin(key))
+    }
+
     /// Whether the write must be alone in its batch, because the checks of later writes must see its result.
     #[must_use]
     pub fn needs_own_batch(&self) -> bool {
@@ -219,6 +230,11 @@ impl Planner {
         let [stamps_key, withheld_key] =
             ["stamps", "withheld"].map(|name| format!("{}{name}:{PROGRESS_KEY}", options.key_prefix).into());
         Self { options, stamps_key, withheld_key, ..Self::default() }
+    }
+
+    /// Sets [`Options::origins`], once the cluster has named them.
+    pub fn set_origins(&mut self, prefixes: Vec<String>) {
+        self.options.origins = prefixes;
     }
 
     /// Notes the request of a write, and the keys that it checks.
@@ -417,9 +433,16 @@ impl Planner {
         self.check_hazards(number, write, &mut reasons);
         check_keys(write, found, &mut reasons)?;
 
+        let origin = self.options.origins.iter().find(|prefix| write.may_reach_origin(prefix));
+        reasons.extend(origin.map(|prefix| {
+            format!(
+                "it could replace a newer value at the origin of {prefix}*, so --overwrite-all leaves it out"
+            )
+        }));
+
         let is_named = self.options.overwrite.contains(&number);
         let overwrites = match definitions::check(cluster, &self.options, number, write, &mut reasons)? {
-            Overwrite::Allowed => is_named || self.options.overwrites_all,
+            Overwrite::Allowed => is_named || (self.options.overwrites_all && origin.is_none()),
             Overwrite::ByNumber => is_named,
             Overwrite::Never => false,
         };

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
+use quorate_client::admin;
 use quorate_client::login::LoginOptions;
 use quorate_keyspace::lost_writes::replay::{Options, Planner};
 
@@ -54,7 +55,8 @@ pub(crate) struct Replay {
     #[arg(long, value_name = "NUMBER,...", value_delimiter = ',')]
     overwrite: Vec<u64>,
 
-    /// The same for all writes. Users and settings that have changed are never overwritten
+    /// The same for all writes. It leaves out users and settings that have changed, and the keys of a cache
+    /// origin with write=
     #[arg(long)]
     overwrite_all: bool,
 
@@ -83,6 +85,7 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
         overwrite: command.overwrite.iter().copied().collect(),
         overwrites_all: command.overwrite_all,
         creates_missing: command.create_missing,
+        origins: Vec::new(),
     });
 
     // The first pass refuses a damaged file before anything is applied.
@@ -104,8 +107,13 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
     }
 
     let (addr, login) = command.login.resolve("--addr", &command.addr)?;
-    let client =
+    let mut client =
         login.open(&addr, REPLY_TIMEOUT).with_context(|| format!("the node {addr} is unreachable"))?;
+    let mut renames = command.rename_command.chunks(2);
+    let config =
+        renames.find(|pair| pair[0].eq_ignore_ascii_case("CONFIG")).map_or("CONFIG", |pair| &pair[1]);
+    planner.set_origins(admin::written_origins(&mut client, config)?);
+
     let link = Link { client, renames: command.rename_command.clone() };
     let mut target = Target::open(link, planner, &command.key_prefix, total, &writes.digest())?;
     let earlier = target.progress();
