@@ -2,6 +2,7 @@
 //! the cluster loads it with.
 
 use anyhow::{bail, ensure};
+use quorate_client::admin;
 use quorate_data::level::{self, Behaviour};
 use quorate_data::rdb::{PayloadError, restore};
 use quorate_resp::BULK_BYTES_MAX;
@@ -21,6 +22,8 @@ pub(crate) struct Limits {
     pub(crate) level: &'static Behaviour,
     /// `proto-max-bulk-len`
     bulk_bytes: usize,
+    /// The prefixes of the keys in database 0 whose writes the cluster sends to an origin.
+    pub(crate) origins: Vec<String>,
 }
 
 impl Limits {
@@ -33,7 +36,8 @@ impl Limits {
         ensure!(level.supports_once, "an import needs cluster version 6 or later: run `quorate upgrade`");
         let config = cluster.call_raw(0, &[b"CONFIG", b"GET", b"proto-max-bulk-len"])?;
         let bulk_bytes = field(&config, "proto-max-bulk-len").and_then(|bytes| bytes.as_str()?.parse().ok());
-        Ok(Self { level, bulk_bytes: bulk_bytes.unwrap_or(BULK_BYTES_MAX) })
+        let origins = cluster.with_retries(|client| Ok(admin::written_origins(client, "CONFIG")?))?;
+        Ok(Self { level, bulk_bytes: bulk_bytes.unwrap_or(BULK_BYTES_MAX), origins })
     }
 
     /// Returns the reason why the cluster would refuse a key.
@@ -57,6 +61,11 @@ impl Limits {
     /// Returns the category under which a key is skipped, or `None` if the cluster accepts it. Without
     /// `may_skip`, a refused key is an error.
     pub(crate) fn check(&self, key: &Key<'_>, may_skip: bool) -> anyhow::Result<Option<String>> {
+        if key.db == 0 && self.origins.iter().any(|prefix| key.name.starts_with(prefix.as_bytes())) {
+            return Ok(Some(
+                "keys of a cache origin with write=, which could replace newer values there".into(),
+            ));
+        }
         match self.refusal(key) {
             Some(reason) if !may_skip => bail!(
                 "key {} at offset {} is refused: its value is {reason}. Use --skip-unsupported to skip it",

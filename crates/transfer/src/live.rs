@@ -39,6 +39,12 @@ pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow
     );
     check_eviction(&mut target)?;
     let limits = Limits::query(&mut target)?;
+    if let Some(prefix) = limits.origins.first() {
+        bail!(
+            "nothing was written: the cluster would send the copies of {prefix}* to their cache origin. \
+             Until the cut-over, run the nodes without write= in the parameter `origin`"
+        );
+    }
     let mut checkpoint = Checkpoint::begin(target.duplicate(), &source.name, true, command.anew, false)?;
     let advice =
         if source.is_cluster() { None } else { announcement::advice(SourceKind::Standalone, &mut target)? };
