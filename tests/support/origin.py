@@ -8,7 +8,7 @@ from support.cluster import PATIENCE
 
 
 class Source(ThreadingHTTPServer):
-    """Holds values by path. `status` answers for all, `delay` makes it slow. It refuses writes that were overtaken."""
+    """Holds values by path. `status` answers for all, and `delay` makes it slow. It refuses overtaken and `failing` writes."""
 
     daemon_threads = True
     request_queue_size = 128
@@ -20,6 +20,7 @@ class Source(ThreadingHTTPServer):
         self.asked: list[str] = []
         self.told: list[tuple[str, bytes | None]] = []
         self.status: int | None = None
+        self.failing: set[str] = set()
         self.delay: float = 0
         self.headers: dict[str, str] = {}
         self.codings: set[str] = set()
@@ -57,7 +58,8 @@ class Handler(BaseHTTPRequestHandler):
         source.may_answer.wait(PATIENCE)
         with source.lock:
             source.told.append((self.path, value))
-            status = source.status or (409 if token < source.tokens.get(self.path, 0) else 204)
+            status = 500 if self.path in source.failing else source.status
+            status = status or (409 if token < source.tokens.get(self.path, 0) else 204)
             if status == 204:
                 source.tokens[self.path] = token
                 source.values[self.path] = value

@@ -382,15 +382,15 @@ impl State {
         }
         if self.node.origins.is_some()
             && command.is_write()
-            && let Err(error) = self
-                .node
-                .replica
-                .with_keyspace(|k| k.check_origins_before_log(self.connection.auth.user.get(), args))
+            && let Err(error) =
+                crate::origins::check_before_log(&self.node, self.connection.auth.user.get(), args)
         {
             return Some(self.refuse_or_abort(command, &error));
         }
-        // Outside MULTI, apply refuses such a command, based on the leader's memory.
-        let may_need_memory = self.queue.is_some() && command.flags.contains(Flags::DENYOOM);
+        // Outside MULTI, apply refuses such a command, based on the leader's memory. So it does behind ONCE,
+        // because only apply knows whether the transaction is a retry.
+        let may_need_memory = self.queue.as_ref().is_some_and(|queue| !queue.has_once)
+            && command.flags.contains(Flags::DENYOOM);
         if may_need_memory && self.node.replica.memory_is_short() {
             return Some(self.refuse_or_abort(command, &CommandError::OOM));
         }

@@ -5,10 +5,12 @@
 //! ensures that only one node fetches a missing key, and that a stale response cannot overwrite a write. A
 //! write adds a job to its origin's queue in the same log entry, and the leader sends the jobs to the origin.
 //!
+//! - `capture`: keeps the writes being queued, and logs those that are discarded.
 //! - `read_through`: fetches missing keys.
 //! - `write_behind`: sends the queued writes.
 //! - `write_through`: delays the reply to a write until the origin has accepted it.
 
+mod capture;
 pub(crate) mod read_through;
 pub(crate) mod write_behind;
 pub(crate) mod write_through;
@@ -20,8 +22,8 @@ use std::rc::Rc;
 
 use quorate_cluster::config::{Origin, WritePolicy};
 use quorate_env::BoxFuture;
-use quorate_keyspace::CommandError;
 use quorate_keyspace::command::{self, Command, Flags, Handler, Nested, Props};
+use quorate_keyspace::{CommandError, keys_of};
 use quorate_replica::Replica;
 use tokio::sync::{Notify, Semaphore};
 
@@ -131,7 +133,8 @@ impl Origins {
             _ => (command, args),
         };
         match command.handler {
-            _ if db != DB => None,
+            // Only these can write a key of another database.
+            _ if db != DB && !matches!(command.name, "move" | "copy") => None,
             Handler::Read(_) if command.has(Props::READS_THROUGH) => {
                 keys.any(|key| self.of(key).is_some() && !is_enough(key)).then_some(CacheMode::ReadThrough)
             }
@@ -163,11 +166,18 @@ impl Origins {
         let mode = self.mode_of(command, connection.db.get(), args, |key| reads_here && is_there(key))?;
         let (node, connection) = (node.clone(), connection.clone());
         let args: Vec<Vec<u8>> = args.iter().map(|arg| arg.to_vec()).collect();
+        // The dispatcher resets CLIENT CACHING before the command begins.
+        let tracked = connection.tracked.borrow().clone();
+        let caching = tracked.as_ref().and_then(|tracked| tracked.caching.get());
         Some(Box::pin(async move {
+            tracked.iter().for_each(|tracked| tracked.caching.set(caching));
             connection.begin_command();
+            tracked.iter().for_each(|tracked| tracked.caching.set(None));
+
+            let mut uncached = Vec::new();
             let answer = match mode {
                 _ if node.shards.all().iter().any(lacks_queries) => Err(LACKS_SHARDS),
-                CacheMode::ReadThrough => read_through::read(&node, &connection, &args).await,
+                CacheMode::ReadThrough => read_through::read(&node, &connection, &args, &mut uncached).await,
                 CacheMode::WriteThrough => write_through::write(&node, &connection, &args).await,
             };
             connection.before_copying_reply(answer.as_ref().map_or(0, Vec::len)).await;
@@ -176,8 +186,23 @@ impl Origins {
                 Err(error) => reply.error(error),
             });
             connection.in_flight.finish_command();
+
+            // No change of the cache would tell the client that such a value is outdated.
+            for key in &uncached {
+                node.tracking.invalidate_expired(connection.id, key);
+            }
         }))
     }
+}
+
+/// Checks a write as far as apply does not at this cluster version.
+pub(crate) fn check_before_log(node: &Node, user: u64, args: &[&[u8]]) -> Result<(), CommandError> {
+    node.replica.with_keyspace(|k| k.check_origins_before_log(user, args))?;
+    if node.replica.with_keyspace(|k| k.level().protects_origins) {
+        return Ok(());
+    }
+    let Some(key) = keys_of(args).next() else { return Ok(()) };
+    node.shards.with_key(key).with_keyspace(|k| k.check_origin_retry(args))
 }
 
 /// Whether a shard is on other nodes that cannot be asked about jobs.

@@ -62,11 +62,12 @@ type Fetched = Option<Rc<Vec<u8>>>;
 type Outcome = Result<(u64, Fetched), CommandError>;
 
 /// Executes GET or MGET. After a fetch the keys are read again, so that client-side caching tracks the
-/// values.
+/// values. `uncached` gets the keys whose reply is a response of the origin that the cache does not hold.
 pub(super) async fn read(
     node: &Rc<Node>,
     connection: &Rc<Connection>,
     args: &[Vec<u8>],
+    uncached: &mut Vec<Vec<u8>>,
 ) -> Result<Vec<u8>, CommandError> {
     let Some(origins) = &node.origins else { return Err(STOPPED) };
     let line: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
@@ -105,6 +106,9 @@ pub(super) async fn read(
                 return Err(NO_MEMORY);
             }
             connection.before_copying_reply(answer.bytes.len() + bytes).await;
+            let missing = elements.iter().zip(&line[1..]).filter(|(element, _)| is_null(element));
+            let keys = missing.map(|(_, key)| *key).filter(|key| fetched.contains_key(key));
+            uncached.extend(keys.map(<[u8]>::to_vec));
             return Ok(with_fetched(head, &elements, &line[1..], &fetched));
         }
     }
@@ -186,20 +190,24 @@ async fn fill(node: &Node, origins: &Origins, key: &[u8]) -> Outcome {
         Ok(Some(answer)) => Ok(answer),
         Ok(None) => origins.transport.send(origin, &key[origin.prefix.len()..], OriginRequest::Get).await,
     };
-    if node.cluster.is_out_of_space() {
-        // The disk is too full for a lease or the value. Serve the client without caching.
+    // Without room on the disk or in memory for a lease or the value, the client is served without caching.
+    let uncached = async || {
         let since = started_at.unwrap_or_else(|| node.replica.with_keyspace(|k| k.index()));
-        return match get().await {
+        match get().await {
             Ok(OriginResponse { status: 200..300, body }) => Ok((since, Some(Rc::new(body)))),
             Ok(OriginResponse { status: 404 | 410, .. }) => Ok((since, None)),
             Ok(OriginResponse { status, .. }) => Err(down(&format!("it answers {status}"))),
             Err(why) => Err(down(&why)),
-        };
+        }
+    };
+    if node.cluster.is_out_of_space() {
+        return uncached().await;
     }
     let lease = write(&[b"GETLEASE", key, LEASE_MS.as_bytes(), b"BLOCK", WAIT_MS.as_bytes()]).await;
     let lease = match lease {
         // MGET treats a key of another type as missing.
         Err(error) if error.text().starts_with("WRONGTYPE") => return Ok((u64::MAX, None)),
+        Err(error) if error.text().starts_with("OOM") => return uncached().await,
         lease => lease?,
     };
     let (_, parts) = elements(&lease.bytes);

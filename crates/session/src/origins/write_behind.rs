@@ -1,6 +1,5 @@
 //! Write-behind: the leader takes the jobs from each origin's queue and sends the writes to the origin.
 
-use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +12,7 @@ use quorate_resp::{Value, ValueDecoder};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_local;
 
-use super::{Change, DB, LARGE_BYTES, OriginRequest, OriginTransport, Origins, queue_of};
+use super::{Change, DB, LARGE_BYTES, OriginRequest, OriginTransport, Origins, capture, queue_of};
 use crate::node::Node;
 use crate::node::call::Call;
 
@@ -30,9 +29,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// If no client waits for the writes, jobs accumulate for this long. A claim costs one log entry for any
 /// number of jobs.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// After [`REQUESTS_MAX`] consecutive failures, the origin is probed with one write at a time, at this
-/// interval.
-const LONG_PAUSE: Duration = Duration::from_secs(1);
+/// A failed request keeps its permit for this long, which limits the load on a failing origin. Any stricter
+/// limit would let the retries of failing keys delay the writes of all others.
+const FAILURE_PAUSE: Duration = Duration::from_millis(100);
+/// The highest `TRIES` that QSET accepts. From cluster version 9 on, it lifts the limit of an origin's queue.
+const TRIES_MAX: &str = "1000000";
 /// A failed write is retried after 1, 2, 4, ... seconds, up to this limit.
 const BACKOFF_MS_MAX: u64 = 30_000;
 /// How long startup waits for the origins to be registered in the log.
@@ -47,28 +48,8 @@ pub(crate) async fn send_writes(node: &Rc<Node>) {
             spawn_local(run_worker(node.clone(), origins.clone(), origin.clone()));
         }
     }
-    let announced = spawn_local(enable_capture(node.clone(), origins.clone()));
+    let announced = spawn_local(capture::configure(node.clone(), origins.clone()));
     let _ = quorate_env::timeout(CAPTURE_TIMEOUT, announced).await;
-}
-
-/// Enables or disables change data capture for each origin. The configuration of the node that started last
-/// wins.
-async fn enable_capture(node: Rc<Node>, origins: Rc<Origins>) {
-    for origin in &origins.all {
-        let prefix = if origin.writes == WritePolicy::CacheOnly { "" } else { &*origin.prefix };
-        let line: [&[u8]; 3] = [b"\0capture", &queue_of(origin), prefix.as_bytes()];
-        let mut response = String::new();
-        while let Err(error) = Call::write(node.shards.with_key(line[1]), DB, &line).answer().await {
-            if response != error.text() {
-                error.text().clone_into(&mut response);
-                tracing::warn!(
-                    "writes to {}* are not yet queued for their origin, retrying: {response}",
-                    origin.prefix
-                );
-            }
-            clock::sleep(LONG_PAUSE).await;
-        }
-    }
 }
 
 /// A write that must be sent to an origin.
@@ -119,18 +100,22 @@ impl Job {
 
 /// Background task: processes the queue of one origin while this node leads.
 async fn run_worker(node: Rc<Node>, origins: Rc<Origins>, origin: Origin) {
-    let (permits, failures) = (Arc::new(Semaphore::new(REQUESTS_MAX)), Rc::new(Cell::new(0)));
+    let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
+    let mut has_raised_tries = false;
     loop {
         if !node.leads() || !node.is_ready() {
+            has_raised_tries = false;
             clock::sleep(PAUSE).await;
             continue;
         }
-        let is_down = failures.get() >= REQUESTS_MAX;
-        if is_down {
-            clock::sleep(LONG_PAUSE).await;
+        // The claims of the previous leader expire, and none of them may be a last attempt.
+        if !has_raised_tries {
+            let raised = raise_tries(&node, &queue_of(&origin)).await;
+            has_raised_tries = raised.err().is_none_or(|error| error.text().starts_with("OOM"));
         }
+
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
-        let count = if is_down { 1 } else { 1 + permits.available_permits() };
+        let count = 1 + permits.available_permits();
         drop(permit);
         let jobs = match pop(&node, &queue_of(&origin), count).await {
             Ok(jobs) => jobs,
@@ -143,11 +128,11 @@ async fn run_worker(node: Rc<Node>, origins: Rc<Origins>, origin: Origin) {
         let gathers = origin.writes == WritePolicy::Behind && !jobs.is_empty() && jobs.len() < count;
         for job in jobs {
             let Ok(permit) = permits.clone().acquire_owned().await else { return };
-            let (node, origins, origin, failures) =
-                (node.clone(), origins.clone(), origin.clone(), failures.clone());
+            let (node, origins, origin) = (node.clone(), origins.clone(), origin.clone());
             spawn_local(async move {
-                let works = send(&node, &origins, &origin, job).await;
-                failures.set(if works { 0 } else { failures.get() + 1 });
+                if !send(&node, &origins, &origin, job).await {
+                    clock::sleep(FAILURE_PAUSE).await;
+                }
                 drop(permit);
             });
         }
@@ -155,6 +140,15 @@ async fn run_worker(node: Rc<Node>, origins: Rc<Origins>, origin: Origin) {
             clock::sleep(BATCH_DELAY).await;
         }
     }
+}
+
+/// Lifts the limit on attempts, which a queue has if a client has created or configured it.
+async fn raise_tries(node: &Node, queue: &[u8]) -> Result<(), CommandError> {
+    let shard = node.shards.with_key(queue);
+    if Call::read(shard, DB, &[b"TYPE", queue]).answer().await?.bytes == b"+queue\r\n" {
+        Call::write(shard, DB, &[b"QSET", queue, b"TRIES", TRIES_MAX.as_bytes()]).answer().await?;
+    }
+    Ok(())
 }
 
 async fn pop(node: &Node, queue: &[u8], count: usize) -> Result<Vec<Job>, CommandError> {
@@ -202,13 +196,12 @@ async fn send(node: &Rc<Node>, origins: &Origins, origin: &Origin, job: Job) -> 
     let done = if why.is_empty() {
         write(&[b"QACK", &queue, token.as_bytes()]).await.map(drop)
     } else if is_final {
-        let dead_lettered = dead_letter(node, origin, &job, &why).await;
-        dead_lettered.map(|()| {
-            tracing::warn!(
-                "{why}: the write to {} is now a dead-letter job and will not be retried",
-                job.key.escape_ascii()
-            )
-        })
+        // The line comes first, because the node may stop before it learns the outcome.
+        tracing::warn!(
+            "{why}: the write to {} is now a dead-letter job and will not be retried",
+            job.key.escape_ascii()
+        );
+        dead_letter(node, origin, &job, &why).await
     } else {
         tracing::debug!("{why}: the write will be retried");
         let backoff_ms = (1000 << job.tries.saturating_sub(1).min(5)).min(BACKOFF_MS_MAX).to_string();
@@ -221,7 +214,15 @@ async fn send(node: &Rc<Node>, origins: &Origins, origin: &Origin, job: Job) -> 
             b"REASON",
             why.as_bytes(),
         ];
-        write(&rest).await.map(drop)
+        // A client may have lowered the limit on attempts at any time.
+        let mut transaction = Transaction::default();
+        transaction.command(DB, &[b"QSET", &queue, b"TRIES", TRIES_MAX.as_bytes()]);
+        transaction.command(DB, &rest);
+        match Call::transaction(node.shards.with_key(&queue), transaction).answer().await {
+            // QSET is refused while memory is short.
+            Err(error) if error.text().contains("OOM") => write(&rest).await.map(drop),
+            answer => answer.map(drop),
+        }
     };
     if let Err(error) = done {
         // Another node has claimed the job, or will.
