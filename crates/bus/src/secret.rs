@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use hmac::{Hmac, KeyInit, Mac};
-use quorate_env::{Env, Op, Random, Stream};
+use quorate_env::{Env, Random, Stream};
 use sha2::Sha256;
 
 /// The name of the file in the data directory.
@@ -155,15 +155,7 @@ impl Secret {
 
 /// Durably and atomically writes a secret file. Blocks.
 pub fn replace_file(env: &Env, path: &Path, contents: Bytes) -> io::Result<()> {
-    let new: Arc<Path> = path.with_added_extension("new").into();
-    env.disk.run(vec![
-        Op::Create { path: new.to_path_buf(), len: 0 },
-        Op::Write { path: new.clone(), offset: 0, bufs: vec![contents] },
-        Op::Sync { path: new.clone() },
-        Op::Close { path: new.clone() },
-        Op::Rename { from: new.to_path_buf(), to: path.to_path_buf() },
-        Op::SyncDir { path: path.parent().expect("the file is in the data directory").to_path_buf() },
-    ])
+    quorate_env::replace::replace_file(&*env.disk, path, &path.with_added_extension("new"), &contents)
 }
 
 /// Reads a secret file, if it exists.

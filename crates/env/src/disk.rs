@@ -95,6 +95,19 @@ pub struct Space {
     pub size: u64,
 }
 
+/// The payload of the error of [`Disk::read`] if the device has failed to return the bytes of an open file.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Unreadable(pub String);
+
+impl Unreadable {
+    /// Whether the error may be caused by a bad sector. A lack of descriptors or memory is not.
+    #[must_use]
+    pub fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|payload| payload.is::<Self>())
+    }
+}
+
 /// A disk. A running node changes it only through `submit`. The blocking methods are for startup and for
 /// reading data that is not in memory. Errors name the operation and the path, and keep their kind
 /// (`StorageFull`, `NotFound`).
@@ -173,4 +186,8 @@ pub trait Disk: Send + Sync {
 
     /// Executes `ops` synchronously. Only for startup; never call it on a thread that serves requests.
     fn run(&self, ops: Vec<Op>) -> io::Result<()>;
+
+    /// Ends the process of a node whose files may contradict its memory. Returns in any other process, which
+    /// must then fail with the error.
+    fn stop_node(&self, _error: &io::Error) {}
 }

@@ -13,6 +13,7 @@
 //! - [`net`]: listeners, connections and byte streams ([`Network`]).
 //! - [`random`]: the only source of randomness ([`Random`]).
 //! - [`real`]: the implementations that use the operating system.
+//! - [`replace`]: atomic replacement of a small file, and what happens if it fails.
 
 pub mod budget;
 pub mod calendar;
@@ -22,6 +23,7 @@ pub mod io_threads;
 pub mod net;
 pub mod random;
 pub mod real;
+pub mod replace;
 
 use std::sync::Arc;
 

@@ -267,3 +267,23 @@ fn the_boot_is_the_same_for_all_disks_of_a_machine() {
     assert!(!disk().boot_id().is_empty());
     assert_eq!(disk().boot_id(), disk().boot_id());
 }
+
+#[test]
+fn a_replacement_stops_the_node_only_if_it_fails_from_the_rename_on() {
+    static STOPS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let stops = || STOPS.lock().expect("not poisoned").clone();
+    let disk = disk().stopping_node_with(|error| STOPS.lock().expect("not poisoned").push(error.to_string()));
+    let dir = dir();
+    let replace = |name: &str, temporary: &str| {
+        let path = dir.path().join(name);
+        quorate_env::replace::replace_file(&disk, &path, &dir.path().join(temporary), &Bytes::from("new"))
+    };
+    disk.create_dir(&dir.path().join("directory")).expect("created");
+
+    replace("file", "file.new").expect("replaced");
+    replace("file", "directory").expect_err("the temporary file cannot be created");
+    assert!(stops().is_empty());
+
+    replace("directory", "file.new").expect_err("the rename fails");
+    assert!(matches!(&stops()[..], [why] if why.contains("may take effect at the next start")));
+}

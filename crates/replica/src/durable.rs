@@ -5,10 +5,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_env::Op;
+use quorate_env::{Disk, Op};
 use tokio::sync::oneshot;
 
+/// Writes a whole file, under the rule of [`quorate_env::replace`]. A crash can leave a file with the
+/// extension `tmp` instead. Blocks.
+pub(crate) fn replace_file(disk: &dyn Disk, path: &Path, bytes: &Bytes) -> io::Result<()> {
+    quorate_env::replace::replace_file(disk, path, &path.with_extension("tmp"), bytes)
+}
+
 /// The operations that write a whole file. A crash can leave a file with the extension `tmp` instead.
+///
+/// If they fail, the file may have either contents. Use [`replace_file`] unless both are safe.
 pub(crate) fn write_atomically(name: PathBuf, bytes: Bytes) -> Vec<Op> {
     let path: Arc<Path> = name.with_extension("tmp").into();
     vec![

@@ -197,16 +197,13 @@ impl SnapshotStore {
 
     /// Makes the next start replace all snapshots by one of the majority. Blocks.
     pub(crate) fn mark_diverged(&self, mark: &divergence_mark::DivergenceMark) -> io::Result<()> {
-        let to = self.dir.join(DIVERGED_FILE);
-        let path: Arc<Path> = to.with_extension("new").into();
-        self.env.disk.run(vec![
-            Op::Create { path: path.to_path_buf(), len: 0 },
-            Op::Write { path: path.clone(), offset: 0, bufs: vec![mark.text().into()] },
-            Op::Sync { path: path.clone() },
-            Op::Close { path: path.clone() },
-            Op::Rename { from: path.to_path_buf(), to },
-            Op::SyncDir { path: self.dir.clone() },
-        ])
+        let path = self.dir.join(DIVERGED_FILE);
+        quorate_env::replace::replace_file(
+            &*self.env.disk,
+            &path,
+            &path.with_extension("new"),
+            &mark.text().into(),
+        )
     }
 
     /// Removes a file in the background.

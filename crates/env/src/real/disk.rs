@@ -16,7 +16,7 @@ use rustix::io::Errno;
 
 use super::direct::DirectTail;
 use crate::clock::Instant;
-use crate::disk::{Completion, Disk, LOCK_FILE, Op, Queue, Space};
+use crate::disk::{Completion, Disk, LOCK_FILE, Op, Queue, Space, Unreadable};
 use crate::random::Random;
 use crate::real::RealRandom;
 
@@ -46,6 +46,8 @@ pub struct RealDisk {
     /// The open lock files. The locks are released when this disk is dropped or the process exits.
     locks: Mutex<Vec<OwnedFd>>,
     boot_id: String,
+    /// See [`Disk::stop_node`].
+    stop_node: Option<fn(&io::Error)>,
 }
 
 impl RealDisk {
@@ -57,7 +59,14 @@ impl RealDisk {
             snapshot: Writer::start("disk-snapshot")?,
             locks: Mutex::default(),
             boot_id: boot_id(),
+            stop_node: None,
         })
+    }
+
+    /// Sets the function that implements [`Disk::stop_node`].
+    #[must_use]
+    pub fn stopping_node_with(self, stop_node: fn(&io::Error)) -> Self {
+        Self { stop_node: Some(stop_node), ..self }
     }
 }
 
@@ -106,7 +115,7 @@ impl Disk for RealDisk {
     fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
         let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
             .map_err(|errno| with_context("open", path, errno))?;
-        read_at(&file, offset, len).map(Bytes::from).map_err(|errno| with_context("read", path, errno))
+        read_at(&file, offset, len).map(Bytes::from).map_err(|errno| read_error(path, errno))
     }
 
     fn read_uncached(
@@ -180,6 +189,12 @@ impl Disk for RealDisk {
 
     fn run(&self, ops: Vec<Op>) -> io::Result<()> {
         Handles::default().execute(ops)
+    }
+
+    fn stop_node(&self, error: &io::Error) {
+        if let Some(stop_node) = self.stop_node {
+            stop_node(error);
+        }
     }
 }
 
@@ -553,6 +568,12 @@ fn retry<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
     rustix::io::retry_on_intr(&mut call)
 }
 
+/// The error of a failed read of an open file.
+fn read_error(path: &Path, errno: Errno) -> io::Error {
+    let error = with_context("read", path, errno);
+    if errno == Errno::IO { io::Error::new(error.kind(), Unreadable(error.to_string())) } else { error }
+}
+
 /// Adds the operation and path to an error. Keeps the kind, so that callers can detect a full disk.
 fn with_context(operation: &str, path: &Path, error: impl Into<io::Error>) -> io::Error {
     let error = error.into();
@@ -563,6 +584,13 @@ fn with_context(operation: &str, path: &Path, error: impl Into<io::Error>) -> io
 #[allow(clippy::disallowed_methods, reason = "the test reads the file directly")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_error_of_the_device_makes_a_file_unreadable() {
+        let is_unreadable = |errno| Unreadable::is_cause_of(&read_error(Path::new("file"), errno));
+        assert!(is_unreadable(Errno::IO));
+        assert!(![Errno::MFILE, Errno::NOMEM, Errno::ACCESS].into_iter().any(is_unreadable));
+    }
 
     fn ops(path: &Path, bytes: usize) -> Vec<Op> {
         vec![Op::Write { path: path.into(), offset: 0, bufs: vec![vec![7; bytes].into()] }]

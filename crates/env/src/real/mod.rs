@@ -29,10 +29,16 @@ pub use random::RealRandom;
 /// Returns the operating system's disk, network and randomness. Fails if the disk's writer threads cannot be
 /// started.
 pub fn env() -> io::Result<Env> {
-    Ok(Env {
-        disk: Arc::new(RealDisk::new()?),
+    Ok(env_with(RealDisk::new()?))
+}
+
+/// Returns the operating system's network and randomness, with this disk.
+#[must_use]
+pub fn env_with(disk: RealDisk) -> Env {
+    Env {
+        disk: Arc::new(disk),
         net: Arc::new(RealNetwork),
         random: Arc::new(RealRandom),
         memory: Budget::default(),
-    })
+    }
 }

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 
 use super::Identity;
-use crate::durable::write_atomically;
+use crate::durable::replace_file;
 
 const FILE: &str = "lost-history";
 const FILE_BYTES_MAX: usize = 16 << 10;
@@ -40,7 +40,7 @@ impl Identity {
         }
 
         losses.text.extend([loss, "\n"]);
-        match self.env.disk.run(write_atomically(self.losses_path(), losses.text.clone().into())) {
+        match replace_file(&*self.env.disk, &self.losses_path(), &losses.text.clone().into()) {
             Ok(()) => losses.is_stored = true,
             Err(error) => tracing::error!(%error, "cannot write {}", self.losses_path().display()),
         }

@@ -37,7 +37,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use quorate_bus::secret::Secret;
-use quorate_env::{Env, Instant, Op};
+use quorate_env::{Env, Instant};
 use quorate_inject::inject;
 use quorate_keyspace::level;
 use quorate_log::{ShardId, correct_one_byte};
@@ -556,16 +556,7 @@ impl IdentityFile {
             serde_json::to_string(&Self { format, ..self.clone() }).expect("encoding to memory cannot fail");
         let content = format!("{text}\n{:08x}\n", crc32c::crc32c(text.as_bytes()));
 
-        let new: Arc<Path> = path.with_extension("new").into();
-        let dir = path.parent().expect("the file is in the data directory").to_path_buf();
-        env.disk.run(vec![
-            Op::Create { path: new.to_path_buf(), len: 0 },
-            Op::Write { path: new.clone(), offset: 0, bufs: vec![content.into()] },
-            Op::Sync { path: new.clone() },
-            Op::Close { path: new.clone() },
-            Op::Rename { from: new.to_path_buf(), to: path.to_path_buf() },
-            Op::SyncDir { path: dir },
-        ])
+        quorate_env::replace::replace_file(&*env.disk, path, &path.with_extension("new"), &content.into())
     }
 }
 

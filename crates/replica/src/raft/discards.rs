@@ -24,7 +24,7 @@ use super::state_machine::Event;
 use crate::codec::{decode, encode};
 use crate::discard::agreement::{Answer, EntryState};
 use crate::discard::{DiscardOrder, Place, RUNBOOK, entry_name};
-use crate::durable::write_atomically;
+use crate::durable::replace_file;
 use crate::identity::Identity;
 use crate::progress::ApplyProgress;
 use crate::snapshot::SnapshotStore;
@@ -247,7 +247,7 @@ impl Discards {
 
         let body = encode(&stored);
         let bytes = [&body[..], &crc32c::crc32c(&body).to_le_bytes()].concat();
-        self.env.disk.run(write_atomically(self.path.clone(), bytes.into()))?;
+        replace_file(&*self.env.disk, &self.path, &bytes.into())?;
 
         state.stored = stored;
         self.last_index.fetch_max(stored.barrier, Ordering::Relaxed);

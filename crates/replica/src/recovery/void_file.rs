@@ -5,9 +5,9 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 
-use quorate_env::{Disk, Op};
+use quorate_env::Disk;
+use quorate_env::replace::replace_file;
 use quorate_keyspace::lost_writes::Commands;
 use quorate_keyspace::regions::RegionId;
 
@@ -75,14 +75,6 @@ impl<'a> VoidFile<'a> {
     /// If the disk fails.
     pub fn finish(self) -> io::Result<()> {
         let marker = self.dir.join(MARKER);
-        let path: Arc<Path> = marker.with_extension("new").into();
-        self.disk.run(vec![
-            Op::Create { path: path.to_path_buf(), len: 0 },
-            Op::Write { path: path.clone(), offset: 0, bufs: vec![self.membership.into()] },
-            Op::Sync { path: path.clone() },
-            Op::Close { path: path.clone() },
-            Op::Rename { from: path.to_path_buf(), to: marker },
-            Op::SyncDir { path: self.dir.to_path_buf() },
-        ])
+        replace_file(self.disk, &marker, &marker.with_extension("new"), &self.membership.into())
     }
 }

@@ -15,7 +15,7 @@ use super::executor::on_executor_locked;
 use super::{Inner, Replica};
 use crate::discard::agreement::{EntryState, Hold, Step};
 use crate::discard::{Place, RUNBOOK, RequestId, entry_name};
-use crate::durable::write_atomically;
+use crate::durable::replace_file;
 use crate::raft::discards::Promise;
 use crate::raft::state_machine::{CommittedEntry, CommittedPayload};
 
@@ -190,7 +190,7 @@ impl Replica {
         let commands = commands?;
 
         let path = consensus.identity.dir().join(format!("discarded-{shard}-{index}.resp"));
-        consensus.env.disk.run(write_atomically(path.clone(), commands.into()))?;
+        replace_file(&*consensus.env.disk, &path, &commands.into())?;
         self.save_state().await?;
         discards.complete(index, places)?;
         tracing::warn!("this node has discarded request {ids}, and saved it in {}", path.display());

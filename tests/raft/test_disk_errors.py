@@ -1,0 +1,137 @@
+"""Failed reads of log segments and of small files, and failed replacements of small files."""
+
+import errno
+import os
+import subprocess
+
+import pytest
+from support.cluster import PATIENCE, binary, eventually
+from support.disk_faults import DiskFault
+from support.repair import fill, place_of
+from support.resp_client import ErrorReply
+
+pytestmark = pytest.mark.extended
+
+KEYS = 30
+
+
+def survivor_with_fault(make_cluster):
+    """The only running node of three."""
+    cluster = make_cluster().start(3)
+    survivor = cluster.nodes[2]
+    for node in cluster.nodes:
+        node.kill()
+    fault = DiskFault(survivor)
+    survivor.launch()
+    eventually(survivor.status, "the node has started")
+    return survivor, fault
+
+
+def accept_loss(node):
+    return node.call("QUORATE", "RECOVER", "ACCEPT-LOSS", 1, 2, timeout=90)
+
+
+def assert_fails(node, text):
+    node.dies_with = 1
+    assert node.process.wait(PATIENCE) == 1 and text in node.log()
+
+
+def test_a_forced_recovery_survives_one_failed_fsync_of_the_directory(make_cluster):
+    survivor, fault = survivor_with_fault(make_cluster)
+    fault.fail_fsyncs(survivor.folder, times=1)
+
+    def recovers():
+        try:
+            return accept_loss(survivor) is not None
+        except ErrorReply as error:
+            assert "cannot store" not in str(error)
+            raise
+
+    eventually(recovers, "the recovery succeeds", timeout=90)
+    assert fault.has_ended()
+    eventually(lambda: survivor.call("SET", "k", "v"), "the node serves")
+
+
+def test_a_node_stops_if_it_cannot_know_its_timeline(make_cluster):
+    survivor, fault = survivor_with_fault(make_cluster)
+    fault.fail_fsyncs(survivor.folder)
+    eventually(lambda: not survivor.alive or accept_loss(survivor), "the recovery begins", timeout=90)
+    assert_fails(survivor, "identity may have changed, and the change may take effect at the next start")
+
+
+def stopped_with_old_segment(make_cluster, count):
+    """A cluster, its stopped last node, the fault of that node, and a place in one of its old segments."""
+    cluster = make_cluster(["segment-size=1mb"]).start(count)
+    node = cluster.nodes[-1]
+    fill(node, KEYS, 100_000)
+    node.terminate()
+    segment, at = place_of(node, b"<5>v")
+    return cluster, node, DiskFault(node), segment, at + 50_000
+
+
+def test_the_only_copy_feeds_a_new_node_despite_a_bad_sector(make_cluster):
+    cluster, node, fault, segment, at = stopped_with_old_segment(make_cluster, 1)
+    node.restart()
+    eventually(lambda: node.call("DBSIZE") == KEYS, "the node has replayed its log")
+    fault.fail_reads(segment, at)
+
+    new = cluster.add()
+    eventually(lambda: new.call("DBSIZE") == KEYS, "the new node has all keys")
+    eventually(lambda: not segment.exists(), "the segment is replaced")
+
+
+@pytest.mark.parametrize("is_whole_file", [False, True])
+def test_peers_repair_a_bad_sector_at_the_start(make_cluster, is_whole_file):
+    cluster, node, fault, segment, at = stopped_with_old_segment(make_cluster, 3)
+    fault.fail_reads(segment, None if is_whole_file else at)
+    node.restart()
+    eventually(lambda: node.call("DBSIZE") == KEYS, "the node has all keys")
+    cluster.assert_digests_equal()
+
+
+def test_recover_keeps_what_precedes_a_bad_sector(make_cluster):
+    _, node, fault, segment, at = stopped_with_old_segment(make_cluster, 1)
+    fault.fail_reads(segment, at)
+    assert_fails(node.launch(), segment.name)
+
+    command = [binary(), "recover", "--data-dir", node.folder, "--accept-loss", "--yes"]
+    subprocess.run(command, env=os.environ | fault.environment, check=True, timeout=120)
+    node.restart()
+    eventually(lambda: node.call("EXISTS", "k:4", "k:5") == 1, "the node serves the earlier writes")
+
+
+def test_other_read_errors_cut_nothing(make_cluster):
+    _, node, fault, segment, at = stopped_with_old_segment(make_cluster, 3)
+    fault.fail_reads(segment, at, error=errno.ENOMEM)
+    assert_fails(node.launch(), "os error 12")
+
+    # At the end of the log, an unreadable record must not pass for a torn write.
+    fault.fail_reads(*place_of(node, f"<{KEYS - 1}>v".encode()))
+    assert_fails(node.launch(), "os error 5")
+
+    fault.fail_reads(segment, at, times=1)
+    node.restart()
+    eventually(lambda: node.call("DBSIZE") == KEYS, "the node has all keys")
+    assert fault.has_ended() and not (node.folder / "quarantine").exists()
+
+
+def test_an_unreadable_record_of_settings_drops_no_change(make_cluster, tmp_path):
+    users = tmp_path / "users.acl"
+    users.write_text("user app on >secret\n")
+    node = make_cluster([f"aclfile={users}"]).add()
+    record = node.folder / "configured"
+    eventually(lambda: record.exists() and node.call("DBSIZE") == 0, "the node has recorded its settings")
+    node.terminate()
+
+    users.write_text("user app off >secret\n")
+    DiskFault(node).fail_reads(record, times=1)
+    assert_fails(node.launch(), "cannot read the settings of the last start")
+    node.restart()
+    eventually(lambda: node.call("ACL", "LIST")[0].startswith(b"user app off"), "the user is disabled")
+
+    # Without a record, a difference is reported.
+    node.terminate()
+    record.write_text("")
+    users.write_text("user app on >other\n")
+    node.restart()
+    eventually(lambda: "user app" in str(node.status()["warnings"]), "the node warns")
