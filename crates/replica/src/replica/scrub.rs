@@ -3,6 +3,7 @@
 //! The keyspace in memory is a good copy, so no other node is needed. A new snapshot replaces a damaged one,
 //! and log compaction removes a damaged segment.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,9 +34,16 @@ impl std::fmt::Display for DamagedFile {
     }
 }
 
+/// Whether the process or the host has run out of descriptors or memory.
+fn is_lack_of_resources(error: &io::Error) -> bool {
+    const ENFILE: i32 = 23;
+    const EMFILE: i32 = 24;
+    matches!(error.raw_os_error(), Some(ENFILE | EMFILE)) || error.kind() == io::ErrorKind::OutOfMemory
+}
+
 impl Replica {
-    /// Reads the first `bytes` of a file at `rate` bytes per second. Returns whether they can be read and
-    /// `check` accepts them all.
+    /// Reads the first `bytes` of a file at `rate` bytes per second. Returns false if they are
+    /// unreadable, or `check` rejects them.
     pub(super) async fn verify(
         &self,
         path: &Path,
@@ -51,7 +59,12 @@ impl Replica {
             let (tx, rx) = oneshot::channel();
             let on_read = Box::new(|read| drop(tx.send(read)));
             consensus.env.disk.read_uncached(path, offset, length as usize, on_read);
-            let Ok(Ok(read)) = rx.await else {
+            let read = rx.await;
+            // That says nothing about the file, and replacing a segment can end the retention of its entries.
+            if matches!(&read, Ok(Err(error)) if is_lack_of_resources(error)) {
+                return true;
+            }
+            let Ok(Ok(read)) = read else {
                 inject!(ScrubberSkipsMissingFiles => return true);
                 return false;
             };
