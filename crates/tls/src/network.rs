@@ -21,7 +21,7 @@ use crate::material::CA_FILE;
 use crate::parameters::BusTlsMode;
 use crate::{HANDSHAKE_TIMEOUT, PeerKind, Tls, cause, dial_failure};
 
-/// The maximum number of concurrent handshakes. Further connections wait in the listen backlog.
+/// The default limit on the concurrent handshakes of a listener. Further connections wait in its backlog.
 const HANDSHAKES_MAX: usize = 1024;
 /// How long to use plaintext with a node that did not speak TLS. TLS is then tried again, because the node
 /// may have restarted and require it.
@@ -39,6 +39,7 @@ const TLS_REQUIRED: &str = "it requires TLS (tls-cluster yes): set tls-cluster o
 pub struct TlsNetwork {
     plain: Arc<dyn Network>,
     tls: Arc<Tls>,
+    handshakes_max: usize,
     /// The nodes that did not speak TLS at the last attempt, and when that was.
     plain_nodes: Mutex<BTreeMap<String, Instant>>,
 }
@@ -46,7 +47,13 @@ pub struct TlsNetwork {
 impl TlsNetwork {
     /// Adds TLS to the network `plain`.
     pub fn new(plain: Arc<dyn Network>, tls: Arc<Tls>) -> Self {
-        Self { plain, tls, plain_nodes: Mutex::default() }
+        Self { plain, tls, handshakes_max: HANDSHAKES_MAX, plain_nodes: Mutex::default() }
+    }
+
+    /// Limits the concurrent handshakes of each listener. Each of them needs a file descriptor.
+    #[must_use]
+    pub fn with_handshakes_max(self, handshakes_max: usize) -> Self {
+        Self { handshakes_max, ..self }
     }
 
     fn is_known_as_plain(&self, addr: &str) -> bool {
@@ -90,7 +97,13 @@ impl TlsNetwork {
         peer_kind: PeerKind,
     ) -> io::Result<Box<dyn Listener>> {
         let listener = self.plain.listen_with(addr, options).await?;
-        Ok(Box::new(TlsListener { listener, tls: self.tls.clone(), peer_kind, handshakes: JoinSet::new() }))
+        Ok(Box::new(TlsListener {
+            listener,
+            tls: self.tls.clone(),
+            peer_kind,
+            handshakes: JoinSet::new(),
+            handshakes_max: self.handshakes_max,
+        }))
     }
 }
 
@@ -159,6 +172,7 @@ struct TlsListener {
     tls: Arc<Tls>,
     peer_kind: PeerKind,
     handshakes: JoinSet<Option<(Stream, SocketAddr)>>,
+    handshakes_max: usize,
 }
 
 impl Listener for TlsListener {
@@ -172,7 +186,7 @@ impl Listener for TlsListener {
                     {
                         return Ok(established);
                     },
-                    accepted = self.listener.accept(), if self.handshakes.len() < HANDSHAKES_MAX => {
+                    accepted = self.listener.accept(), if self.handshakes.len() < self.handshakes_max => {
                         let (stream, from) = accepted?;
                         let (tls, peer_kind) = (self.tls.clone(), self.peer_kind);
                         self.handshakes.spawn(async move {
