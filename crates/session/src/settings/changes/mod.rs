@@ -8,8 +8,9 @@
 
 mod record;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -62,17 +63,29 @@ pub struct Configured {
     record: RefCell<Option<Record>>,
     /// The contents of the file.
     saved: Mutex<String>,
+    /// The last write has failed, so the file may have other contents than `saved`.
+    is_unsaved: Cell<bool>,
     /// Why changes were not applied, by name of the setting.
     warnings: RefCell<BTreeMap<String, String>>,
 }
 
 impl Configured {
     /// Reads the record of the last start. Blocks.
-    #[must_use]
-    pub fn open(env: Env, data_dir: &Path, config: &Config, sources: Sources) -> Self {
+    ///
+    /// # Errors
+    /// If the record cannot be read. A start without it would take every change for an old setting.
+    pub fn open(env: Env, data_dir: &Path, config: &Config, mut sources: Sources) -> io::Result<Self> {
         let path: Arc<Path> = data_dir.join(FILE).into();
-        let text = read_file(&env, &path).unwrap_or_default();
+        let text = read_file(&env, &path).map_err(|error| {
+            let advice = "Start the node again. If the error persists, replace the file with an empty one";
+            io::Error::new(
+                error.kind(),
+                format!("cannot read the settings of the last start: {error}. {advice}"),
+            )
+        })?;
         let record = record::parse(&text);
+        // After the loss of a record, any setting may have changed, also outside the configuration file.
+        sources.is_file_newer |= record.is_none() && env.disk.len(&path)?.is_some();
         let saved = Mutex::new(record.as_ref().map(record::to_text).unwrap_or_default());
         let parameters = configured_parameters(config)
             .into_iter()
@@ -84,7 +97,16 @@ impl Configured {
             (name, line)
         });
         let values = parameters.chain(users).collect();
-        Self { env, path, sources, values, record: RefCell::new(record), saved, warnings: RefCell::default() }
+        Ok(Self {
+            env,
+            path,
+            sources,
+            values,
+            record: RefCell::new(record),
+            saved,
+            is_unsaved: Cell::new(false),
+            warnings: RefCell::default(),
+        })
     }
 
     /// The settings that are tracked. A line for the default user takes the place of `requirepass`.
@@ -255,8 +277,12 @@ impl Configured {
             node.cluster.set_process_warning("configuration", Some(all).filter(|all| !all.is_empty()));
             record::to_text(record)
         };
-        if text != *saved {
-            if let Err(error) = replace_file(&self.env, &self.path, text.clone().into()).await {
+        if text != *saved || self.is_unsaved.get() {
+            let written = replace_file(&self.env, &self.path, text.clone().into()).await;
+            let had_failed = self.is_unsaved.replace(written.is_err());
+            if let Err(error) = written
+                && !had_failed
+            {
                 tracing::warn!("cannot write {}: {error}", self.path.display());
             }
             *saved = text;
@@ -282,7 +308,7 @@ pub(crate) async fn apply_changes(node: &Rc<Node>) {
                 configured.retry_users(&node).await;
             }
             let now: (Vec<_>, _) = (parameters(&node.config).collect(), node.access.users());
-            if now.0 != last.0 || !Arc::ptr_eq(&now.1, &last.1) {
+            if now.0 != last.0 || !Arc::ptr_eq(&now.1, &last.1) || configured.is_unsaved.get() {
                 configured.observe(&node).await;
             }
             last = now;
