@@ -246,6 +246,19 @@ fn steps_of_sagas_have_names_of_their_own() {
 }
 
 #[test]
+fn a_step_that_its_worker_has_returned_is_still_compensated() {
+    let mut replica = Replica::new(1);
+    replica.run(0, "QSAGA q order STEP charge UNDO refund STEP ship");
+    let claim = replica.run(0, "QPOP q 1000");
+    let token = claim.trim_start_matches('[').split(',').next().unwrap();
+    assert_eq!(replica.run(0, &format!("RELEASE q {token} SILENT")), "1");
+
+    assert_eq!(replica.run(0, "QJOB CANCEL q order"), "1");
+    let next = replica.run(0, "QPOP q 1000");
+    assert!(next.contains("order/1/undo") && next.contains("refund"), "{next}");
+}
+
+#[test]
 fn a_further_leader_takes_no_grace_away_so_that_a_restored_replica_ends_a_job_when_others_do() {
     fn apply(replica: &mut Replica, term: u64, after_ms: u64, line: &[&[u8]]) {
         let mut batch = BatchBuilder::new();

@@ -262,18 +262,22 @@ impl Queue {
             self.fail(number, now_ms, reason);
             return true;
         }
+        // A worker that stops also returns the steps that it has begun. One attempt remains as the record
+        // that the step needs its compensation (R76).
+        let is_step = |job: &Job| job.saga.is_some() && !job.is_compensating();
+        let tries_min = u32::from(self.compensates_released_steps && self.job(number).is_some_and(is_step));
         if how == ReleaseMode::Silent && delay_ms.is_none() && self.job(number).is_some_and(Job::is_unstarted)
         {
             // It keeps its place in the queue.
             self.update_job(number, |job| {
-                (job.state, job.tries) = (State::Waiting, job.tries.saturating_sub(1))
+                (job.state, job.tries) = (State::Waiting, job.tries.saturating_sub(1).max(tries_min))
             });
             return true;
         }
         let delay_ms = delay_ms.or((how == ReleaseMode::Silent).then_some(0));
         self.retry_later(number, now_ms, delay_ms, reason);
         self.update_job(number, |job| {
-            job.tries = job.tries.saturating_sub(u32::from(how == ReleaseMode::Silent))
+            job.tries = job.tries.saturating_sub(u32::from(how == ReleaseMode::Silent)).max(tries_min)
         });
         true
     }
