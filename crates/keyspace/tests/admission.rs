@@ -161,6 +161,22 @@ fn a_transaction_is_checked_behind_once_before_its_first_step() {
 }
 
 #[test]
+fn a_retry_gets_its_recorded_reply_while_memory_is_short() {
+    let mut r = Replica::new(1);
+    let session = r.run(0, "ONCE");
+    assert_eq!(r.run(0, &format!("ONCE {session} 1 INCR k")), "1");
+
+    let (mut batch, mut origin) = (BatchBuilder::new(), GatewayNode::default());
+    for number in [b"1", b"2"] {
+        batch.command(0, &[b"ONCE", session.as_bytes(), number, b"INCR", b"k"]);
+    }
+    let payload = batch.finish(&Header { memory_short: true, ..r.header() });
+    r.apply_payload(&payload, &mut origin);
+    assert_eq!(describe(&origin.replies[0]), "1");
+    assert!(describe(&origin.replies[1]).starts_with("-OOM"));
+}
+
+#[test]
 fn scripts_and_jobs_use_the_published_names() {
     let renames = Renames::new(vec![("flushall".into(), String::new()), ("incr".into(), "count".into())]);
     let begin = |level| {

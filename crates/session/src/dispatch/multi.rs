@@ -176,6 +176,7 @@ impl State {
         queue.may_search |= may_search;
         queue.excludes_searches = queue.excludes_searches || !may_accompany_search(command, writes);
         queue.may_expand |= may_expand(command);
+        queue.has_once |= command.nested == quorate_keyspace::command::Nested::Once;
         queue.has_scripts |= may_run_script(command);
         queue.administers |= command.flags.contains(Flags::ADMIN);
         queue.shard_set = queue.shard_set.union(self.node.shards.shard_set(command, args));

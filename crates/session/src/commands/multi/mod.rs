@@ -50,6 +50,8 @@ pub(crate) struct Queue {
     pub(crate) may_expand: bool,
     /// A command is a script that can write.
     pub(crate) has_scripts: bool,
+    /// A command is `ONCE`.
+    pub(crate) has_once: bool,
     /// If a command may publish: the arguments that may be channel names.
     pub(crate) publishes: Option<Vec<Vec<u8>>>,
     /// The subscriptions that the transaction makes.
