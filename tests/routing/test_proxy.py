@@ -47,14 +47,20 @@ def test_a_connection_outlives_its_nodes_with_all_that_it_has_set(make_cluster, 
 def test_who_waits_at_a_node_that_stops_waits_on_elsewhere(make_cluster, start_proxy):
     cluster = make_cluster(["write-timeout=30000"]).start(3)
     proxy = start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes)
-    with proxy.connect(timeout=60) as c:
+    with proxy.connect(timeout=60) as c, proxy.connect(timeout=60) as reader:
         first = home(cluster, c.call("CLIENT", "ID"))
+        is_beside = home(cluster, reader.call("CLIENT", "ID")) is first
         c.send("BLPOP", "jobs", 0)
-        eventually(lambda: b"blocked_clients:1" in first.call("INFO", "clients"), "it waits")
+        reader.send("XREAD", "BLOCK", 0, "STREAMS", "events", "$")
+        eventually(lambda: b"blocked_clients:%d" % (1 + is_beside) in first.call("INFO", "clients"), "they wait")
         first.call("QUORATE", "NODE", "DRAIN", first.number, timeout=60)
         first.terminate()
         cluster.others(first)[0].call("RPUSH", "jobs", "one", timeout=60)
         assert c.receive() == [b"jobs", b"one"]
+        # With separate logs, the two clients are on different nodes.
+        if is_beside:
+            # Another node would take `$` for a later entry.
+            assert str(reader.receive()).startswith("UNBLOCKED")
 
 
 def test_a_connection_in_a_snapshot_stays_at_its_node(make_cluster, start_proxy):

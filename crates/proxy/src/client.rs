@@ -31,6 +31,9 @@ pub(crate) struct Batch {
     pub(crate) pending: VecDeque<(Kind, usize)>,
     /// The arguments, if the batch is a single command that must be sent alone.
     pub(crate) line: Vec<Vec<u8>>,
+    /// It blocks for the entries after the present end of a stream. Sent again, it would skip those that have
+    /// arrived meanwhile.
+    pub(crate) awaits_new_entries: bool,
 }
 
 impl Batch {
@@ -44,6 +47,8 @@ impl Batch {
     }
 
     fn push(&mut self, kind: Kind, args: &[&[u8]]) {
+        self.awaits_new_entries |=
+            kind == Kind::Blocking && args.iter().any(|arg| matches!(*arg, b"$" | b"+"));
         self.pending.push_back((kind, self.bytes.len()));
         encode_command(&mut self.bytes, args);
     }

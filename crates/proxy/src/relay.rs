@@ -27,7 +27,7 @@ const TRIES: usize = 3;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const UNKNOWN: &str = "UNKNOWN the command may have been applied: the proxy has lost its node before the \
-     reply. Read before you write it again";
+     reply. It may still be applied: retry it only if it is idempotent, or with ONCE";
 const NOT_APPLIED: &str =
     "CLUSTERDOWN NOQUORUM the command was not applied: the proxy has no node for it. It is safe to retry";
 
@@ -283,7 +283,8 @@ impl Relay {
                     next_reply(&self.proxy, &mut self.client, link, FAILOVER_TIMEOUT, kind == Kind::Blocking)
                         .await?
             {
-                if kind == Kind::Blocking && reply.starts_with(UNBLOCKED) && !self.session.in_transaction() {
+                let can_move = !self.session.in_transaction() && !batch.awaits_new_entries;
+                if kind == Kind::Blocking && reply.starts_with(UNBLOCKED) && can_move {
                     self.primary = None;
                     // Give the health check time to notice that the node is not ready.
                     clock::sleep(2 * POLL_INTERVAL).await;

@@ -30,7 +30,7 @@ impl Failure {
             }
             Self::Unknown => {
                 "UNKNOWN the command may have been applied: the leader was lost before its outcome was \
-                 known. Read before you write it again"
+                 known. It may still be applied: retry it only if it is idempotent, or with ONCE"
             }
             Self::Held => {
                 "CLUSTERDOWN HELD the command was not applied: cross-shard transactions have locked what it \
