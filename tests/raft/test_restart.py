@@ -153,3 +153,15 @@ def test_a_loading_node_answers_large_commands_with_loading(cluster):
     users.unlink()
     with load_alone() as c:
         assert codes(c, [("AUTH", "secret"), *large]) == ["LOADING"] * 6
+
+
+@pytest.mark.extended
+def test_a_failed_write_of_the_cached_users_leaves_no_old_users(make_cluster):
+    node = make_cluster().start(1).nodes[0]
+    users, obstacle = node.folder / "users", node.folder / "users.new"
+    eventually(users.exists, "it has saved its users")
+    obstacle.mkdir()
+    node.call("ACL", "SETUSER", "app", "on", ">secret")
+    eventually(lambda: not users.exists(), "the old users are gone")
+    obstacle.rmdir()
+    eventually(lambda: users.exists() and "user app " in users.read_text(), "the write is repeated")

@@ -26,6 +26,8 @@ const LINE_START: &[u8] = b"user ";
 /// A file of more than `SMALL_BYTES` is rewritten at no more than this rate.
 const BYTES_PER_MS: usize = 2 << 10;
 const SMALL_BYTES: usize = 16 << 10;
+/// The pause after a failed write.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The cached users and their file.
 pub(super) struct UserCache {
@@ -76,8 +78,14 @@ impl UserCache {
                 continue;
             }
             if let Err(error) = replace(&self.env, &self.path, text).await {
-                tracing::warn!(%error, "cannot write the cached ACL users to the data directory");
-                break;
+                tracing::warn!(%error, "cannot write the cached ACL users to the data directory: retrying");
+                // The old users must not apply after a restart. Without the file, nobody is admitted.
+                let remove = vec![Op::Remove { path: self.path.to_path_buf() }];
+                self.env.disk.submit(Queue::Snapshot, remove, Box::new(drop));
+                self.digest.set(xxh3_128(&[]));
+                self.is_outdated.set(true);
+                clock::sleep(RETRY_DELAY).await;
+                continue;
             }
 
             // A write costs the size of all users, so the changes of a pause share the next one (R216).
