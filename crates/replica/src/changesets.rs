@@ -40,6 +40,7 @@ const REMOVAL_DIVISOR: usize = 128;
 type Start = (RegionId, u64);
 
 /// Consecutive changesets of one region.
+#[derive(Default)]
 struct Segment {
     last: u64,
     bytes: u64,
@@ -47,6 +48,9 @@ struct Segment {
     in_memory: VecDeque<Changeset>,
     /// The result of writing the file, once that has finished. `None` while the segment may grow.
     written: Option<Arc<Mutex<Option<io::Result<()>>>>>,
+    /// The last read of the file has failed. The file may be the only copy, so it stays until another
+    /// arrives.
+    is_unreadable: bool,
 }
 
 impl Segment {
@@ -71,6 +75,8 @@ struct State {
     /// The highest cluster version among the changesets of each region since the node has started.
     levels: BTreeMap<RegionId, u16>,
     has_directory: bool,
+    /// The last failure of a write since the last [`Changesets::flush`].
+    failure: Option<io::Error>,
     /// The last file that was read for each region.
     cache: BTreeMap<RegionId, VecDeque<Changeset>>,
     /// The files of dropped segments, and the log time of their last removal.
@@ -80,6 +86,11 @@ struct State {
 impl State {
     fn bytes_of(&mut self, region: RegionId) -> &mut u64 {
         self.bytes.entry(region).or_default()
+    }
+
+    fn segment_with(&self, region: RegionId, number: u64) -> Option<(Start, &Segment)> {
+        let (start, segment) = self.segments.range((region, 0)..=(region, number)).next_back()?;
+        (segment.last >= number).then_some((*start, segment))
     }
 }
 
@@ -126,20 +137,22 @@ impl Changesets {
             state.segments.iter().map(|(start, segment)| self.path(*old, *start, segment.last))
         }));
         *state = State { group, ..State::default() };
-        for name in self.disk.list(&self.dir).unwrap_or_default() {
+        for name in self.file_names() {
             let (numbers, path) = (
                 Vec::from_iter(name.split('-').map(|hex| u64::from_str_radix(hex, 16).ok())),
                 self.dir.join(&name),
             );
-            match (&numbers[..], self.disk.len(&path)) {
-                (&[of, Some(region), Some(first), Some(last)], Ok(Some(bytes)))
+            match numbers[..] {
+                [of, Some(region), Some(first), Some(last)]
                     if of == group
                         && retained.get(&(region as RegionId)).is_some_and(|(_, stored)| last <= *stored) =>
                 {
+                    // The size only counts towards the backlog.
+                    let bytes = self.disk.len(&path).ok().flatten().unwrap_or(SEGMENT_BYTES);
                     let written = Some(Arc::default());
                     state.segments.insert(
                         (region as RegionId, first),
-                        Segment { last, bytes, in_memory: VecDeque::new(), written },
+                        Segment { last, bytes, written, ..Segment::default() },
                     );
                     *state.bytes_of(region as RegionId) += bytes;
                 }
@@ -148,6 +161,13 @@ impl Changesets {
         }
         self.remove_files(stale);
         self.added.notify_waiters();
+    }
+
+    fn file_names(&self) -> Vec<String> {
+        self.disk.list(&self.dir).or_else(|_| self.disk.list(&self.dir)).unwrap_or_else(|error| {
+            tracing::error!(%error, "the retained changesets cannot be listed: repair the disk, and restart");
+            Vec::new()
+        })
     }
 
     /// Called after each entry, and after a snapshot was installed.
@@ -185,18 +205,16 @@ impl Changesets {
                 (changeset.region(), changeset.number(), changeset.bytes().len() as u64);
             let level = state.levels.entry(region).or_default();
             *level = changeset.level().max(*level);
+            if let Some((start, _)) = state.segment_with(region, number).filter(|(_, it)| it.is_unreadable) {
+                self.remove_segment(&mut state, group, start);
+            }
             let start = match state.segments.range((region, 0)..=(region, number)).next_back() {
                 Some((_, segment)) if segment.last >= number => continue,
                 Some((start, segment)) if segment.last + 1 == number && segment.written.is_none() => *start,
                 _ => (region, number),
             };
             *state.bytes_of(region) += bytes;
-            let segment = state.segments.entry(start).or_insert(Segment {
-                last: 0,
-                bytes: 0,
-                in_memory: VecDeque::new(),
-                written: None,
-            });
+            let segment = state.segments.entry(start).or_default();
             (segment.last, segment.bytes) = (number, segment.bytes + bytes);
             segment.in_memory.push_back(changeset);
             // After a failed write, the next attempt comes with the next multiple of the size.
@@ -206,6 +224,12 @@ impl Changesets {
             }
         }
         self.added.notify_waiters();
+    }
+
+    fn remove_segment(&self, state: &mut State, group: u64, start @ (region, _): Start) {
+        let Some(segment) = state.segments.remove(&start) else { return };
+        *state.bytes_of(region) -= segment.bytes;
+        self.remove_files([self.path(group, start, segment.last)]);
     }
 
     fn drop_up_to(&self, region: RegionId, floor: u64) {
@@ -251,14 +275,15 @@ impl Changesets {
         );
     }
 
-    /// Frees the memory of the segments that are written. Returns the last error.
-    fn check_writes(&self, state: &mut State) -> Option<io::Error> {
+    /// Frees the memory of the segments that are written, and records the last failure.
+    fn check_writes(&self, state: &mut State) {
         let errors = state
             .segments
             .values_mut()
             .filter(|segment| !segment.in_memory.is_empty())
             .filter_map(Segment::check_written);
-        errors.inspect(|error| tracing::warn!(%error, "changesets could not be written")).last()
+        let last = errors.inspect(|error| tracing::warn!(%error, "changesets could not be written")).last();
+        state.failure = last.or(state.failure.take());
     }
 
     /// Starts to write all changesets. Call it when a snapshot begins.
@@ -266,6 +291,8 @@ impl Changesets {
         let mut state = self.state.borrow_mut();
         let Some(group) = state.group.filter(|_| !is_injected(Bug::ChangesetsNotFlushed)) else { return };
         self.check_writes(&mut state);
+        // The segments that have failed are written again.
+        state.failure = None;
         for start in Vec::from_iter(
             state.segments.iter().filter(|(_, segment)| segment.written.is_none()).map(|(start, _)| *start),
         ) {
@@ -275,42 +302,34 @@ impl Changesets {
 
     /// Waits until the changesets of the last [`Self::flush`] are durable.
     pub(crate) async fn flushed(&self) -> io::Result<()> {
-        if self.state.borrow().has_directory {
+        let is_writing = |segment: &Segment| segment.written.is_some() && !segment.in_memory.is_empty();
+        if self.state.borrow().has_directory || self.state.borrow().segments.values().any(is_writing) {
             durable(|done| {
                 self.disk.submit(Queue::Snapshot, vec![Op::SyncDir { path: self.dir.to_path_buf() }], done)
             })
             .await?;
         }
-        self.check_writes(&mut self.state.borrow_mut()).map_or(Ok(()), Err)
+
+        let mut state = self.state.borrow_mut();
+        self.check_writes(&mut state);
+        state.failure.take().map_or(Ok(()), Err)
     }
 
     /// Changesets of a region from a number on: about `bytes_max` or fewer. Empty if this node lacks that
-    /// number. May read a file of about a megabyte. A damaged file is removed, so that it is fetched again.
+    /// number, or cannot read it now. May read a file of about a megabyte.
     #[must_use]
     pub fn read(&self, region: RegionId, from: u64, bytes_max: usize) -> Vec<Changeset> {
         let state = &mut *self.state.borrow_mut();
-        let found = state
-            .segments
-            .range((region, 0)..=(region, from))
-            .next_back()
-            .filter(|(_, segment)| segment.last >= from);
-        let Some(((&start, segment), group)) = found.zip(state.group) else { return Vec::new() };
+        let Some(((start, segment), group)) = state.segment_with(region, from).zip(state.group) else {
+            return Vec::new();
+        };
         let is_cached =
             state.cache.get(&region).and_then(VecDeque::front).is_some_and(|first| first.number() == start.1);
-        if segment.in_memory.is_empty() && !is_cached {
-            let path = self.path(group, start, segment.last);
-            match self.read_file(&path, start, segment.last) {
-                Ok(changesets) => state.cache.insert(region, changesets),
-                Err(error) => {
-                    tracing::warn!(%error, "{} cannot be read: fetching its changesets from another \
-                         node", path.display());
-                    *state.bytes.entry(region).or_default() -= segment.bytes;
-                    state.segments.remove(&start);
-                    self.remove_files([path]);
-                    return Vec::new();
-                }
-            };
+        if segment.in_memory.is_empty() && !is_cached && !self.load(state, group, start) {
+            return Vec::new();
         }
+
+        let segment = &state.segments[&start];
         let (all, mut bytes) =
             (if segment.in_memory.is_empty() { &state.cache[&region] } else { &segment.in_memory }, 0);
         let fits = |changeset: &&Changeset| {
@@ -321,8 +340,34 @@ impl Changesets {
         all.range((from - start.1) as usize..).take_while(fits).cloned().collect()
     }
 
+    /// Reads the file of a segment into the cache. After a failure the segment counts as missing, so that it
+    /// is fetched from another node. Only a damaged file is removed.
+    fn load(&self, state: &mut State, group: u64, start @ (region, _): Start) -> bool {
+        let segment = state.segments.get_mut(&start).expect("the caller has found it");
+        let path = self.path(group, start, segment.last);
+        let read = self.read_file(&path, start, segment.last);
+        let was_unreadable = std::mem::replace(&mut segment.is_unreadable, read.is_err());
+
+        let error = match read {
+            Ok(changesets) => {
+                state.cache.insert(region, changesets);
+                return true;
+            }
+            Err(error) => error,
+        };
+        if !was_unreadable {
+            let path = path.display();
+            tracing::warn!(%error, "{path} cannot be read: fetching its changesets from another node");
+        }
+        if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) {
+            self.remove_segment(state, group, start);
+        }
+        false
+    }
+
     fn read_file(&self, path: &Path, (region, first): Start, last: u64) -> io::Result<VecDeque<Changeset>> {
-        let bytes = self.disk.read(path, 0, self.disk.len(path)?.unwrap_or(0) as usize)?;
+        let len = self.disk.len(path)?.ok_or(io::ErrorKind::NotFound)?;
+        let bytes = self.disk.read(path, 0, len as usize)?;
         let mut rest = &bytes[..];
         let mut next = |number| {
             let (len, after) = rest.split_first_chunk()?;
@@ -334,7 +379,9 @@ impl Changesets {
         };
         (first..=last)
             .map(|number| {
-                next(number).ok_or_else(|| io::Error::other(format!("changeset {number} is damaged")))
+                next(number).ok_or_else(|| {
+                    io::Error::new(io::ErrorKind::InvalidData, format!("changeset {number} is damaged"))
+                })
             })
             .collect()
     }
@@ -344,10 +391,9 @@ impl Changesets {
     pub fn first_missing(&self, region: RegionId, floor: u64) -> u64 {
         let state = self.state.borrow();
         let segments = state.segments.range((region, 0)..=(region, u64::MAX));
-        segments.fold(
-            floor + 1,
-            |next, (start, segment)| if start.1 <= next { next.max(segment.last + 1) } else { next },
-        )
+        segments.filter(|(_, segment)| !segment.is_unreadable).fold(floor + 1, |next, (start, segment)| {
+            if start.1 <= next { next.max(segment.last + 1) } else { next }
+        })
     }
 
     /// Resolves when changesets are next added, or the cluster enters or leaves a group.

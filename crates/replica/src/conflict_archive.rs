@@ -90,6 +90,8 @@ impl ConflictArchive {
                 (&[first, last], Ok(Some(bytes))) if path == self.path(first, last) => {
                     _ = state.files.insert(first, (last, bytes))
                 }
+                // The file may be intact, and the next start finds it again.
+                (_, Err(error)) => tracing::warn!(%error, "this node's archive of conflicts is incomplete"),
                 _ => self.submit(vec![Op::Remove { path }]),
             }
         }

@@ -139,20 +139,21 @@ impl Replica {
 
         // A restart does not apply the entries of a snapshot again, so their changesets must be durable
         // first.
-        let flushed = self.shared.changesets.flushed().await;
-        let written = if flushed.is_ok() { Some(writer.finish_chunks().await) } else { None };
+        let written = match self.shared.changesets.flushed().await {
+            Ok(()) => writer.finish_chunks().await,
+            Err(error) => {
+                drop(writer);
+                Err(error)
+            }
+        };
 
         let index = meta.last_log_id.as_ref().map_or(0, |id| id.index);
         {
             let mut inner = self.shared.inner.borrow_mut();
             inner.syncing -= syncing_count();
-            let file = match (flushed, written) {
-                (_, Some(Ok(file))) => file,
-                (_, Some(Err(error))) => return self.give_up_snapshot(&mut inner, acks, &error),
-                // Other regions depend on the changesets, so this error stops the node.
-                (flushed, None) => {
-                    return fail_all(acks, &flushed.expect_err("otherwise the snapshot is written"));
-                }
+            let file = match written {
+                Ok(file) => file,
+                Err(error) => return self.give_up_snapshot(&mut inner, acks, &error),
             };
 
             tracing::info!(index, bytes = file.bytes, "snapshot written");
