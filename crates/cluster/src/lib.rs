@@ -7,6 +7,7 @@
 //! - `health`: readiness ([`Cluster::not_ready`]) and warnings.
 //! - `redundancy`: warns when only one copy of the data is left.
 //! - `disk_space`: rejects writes before the disks fill up.
+//! - `hanging_disk`: makes a node whose log is no longer fsynced warn, and stop leading.
 //! - `placement`: where voters and leaders belong ([`PlacementPrefs`]), and which nodes host which shards
 //!   ([`ReplicaPlacement`]).
 //! - [`shards`]: the Raft groups and replicas of a node's shards.
@@ -20,6 +21,7 @@
 pub mod config;
 pub(crate) mod disk_space;
 pub(crate) mod failure_detector;
+mod hanging_disk;
 mod health;
 pub(crate) mod hot_keys;
 mod membership;

@@ -212,8 +212,10 @@ impl Cluster {
         let mut reported = BTreeMap::new();
         let mut reported_error = String::new();
         let mut due = quorate_env::Instant::now();
+        let mut sync_progress = crate::hanging_disk::SyncProgress::default();
         for tick in 1..=u64::MAX {
             clock::tick(POLL_INTERVAL).await;
+            self.check_sync_progress(&mut sync_progress);
 
             let why = self.inner.adjust_voters().await.err().unwrap_or_default();
             if !why.is_empty() && why != reported_error {
@@ -385,6 +387,7 @@ impl ClusterHandler for Inner {
 
     fn would_lead(&self) -> bool {
         self.health.is_serving()
+            && !self.health.disk_hangs()
             && !self.consensus().identity().is_witness()
             && !self.prefs().drained.contains(&self.consensus().identity().node_id())
             && !self.consensus().disk_space().is_some_and(|room| room.is_short)

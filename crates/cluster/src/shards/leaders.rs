@@ -1,5 +1,6 @@
 //! Leader placement. Each shard is led by its preferred leader while that node is healthy. A node gives up
-//! leadership when it is stopping, drained, low on disk space or about to lose its vote.
+//! leadership when it is stopping, drained or about to lose its vote, or when its disk hangs or is low on
+//! space.
 
 use std::time::Duration;
 
@@ -42,12 +43,14 @@ impl Cluster {
         let (first, view) = (self.consensus(), self.consensus().view());
         let wanted = self.inner.prefs().leaders(&view);
         // Nodes of the oldest cluster version cannot be asked whether they would lead (R86).
-        if !view.is_leader || view.joint || wanted.contains(&self.node_id()) || first.level() == OLDEST {
+        let disk_hangs = self.health().disk_hangs();
+        let is_wanted = wanted.contains(&self.node_id()) && !disk_hangs;
+        if !view.is_leader || view.joint || is_wanted || first.level() == OLDEST {
             return;
         }
         if self.is_witness() {
             self.transfer_to_fittest(first, LeaderFitness::Unwilling).await;
-        } else if self.is_drained(self.node_id()) {
+        } else if disk_hangs || self.is_drained(self.node_id()) {
             self.transfer_to_fittest(first, LeaderFitness::Far).await;
         } else if let Some(preferred) =
             wanted.into_iter().find(|id| first.has_heard(*id, crate::failure_detector::MEMBER_TIMEOUT))

@@ -46,6 +46,23 @@ fn quorum_with_a_stalled_disk(seed: u64) -> Vec<Violation> {
     lab.write_on_each(&[hears, a, b], "r")
 }
 
+/// The disk of the leader hangs, while the other voters can commit without it.
+fn leader_with_a_stalled_disk(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default());
+    let [leader, a, b] = lab.roles()[..] else { unreachable!("three nodes") };
+    let machine = lab.c.machine(leader);
+    let profile = DiskProfile { sync: 600 * SECOND..=600 * SECOND, ..DiskProfile::default() };
+    lab.c.world().disk(machine).set_profile(profile);
+    let line = lab.connect(a);
+    assert!(lab.write(line, "before"));
+
+    lab.run_for(15 * SECOND);
+    if ![a, b].iter().any(|node| lab.c.shards(*node).iter().any(|(view, _)| view.is_leader)) {
+        return vec![Violation { promise: Promise::Heals, what: format!("node {leader} still leads") }];
+    }
+    lab.write_on_each(&[a, b], "r")
+}
+
 /// Every disk needs two seconds for one value. The leader keeps its term, and serves reads meanwhile.
 fn large_write(seed: u64, settings: Settings) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, settings);
@@ -93,6 +110,7 @@ fn a_large_write_causes_no_election_in_any_log() {
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::TimeoutsAreFixed, far_apart, 1),
     (Bug::HeartbeatsWithoutQuorum, heard_by_one, 1),
+    (Bug::HangingDiskKeepsLeading, leader_with_a_stalled_disk, 1),
     (Bug::StalledDiskKeepsQuorum, quorum_with_a_stalled_disk, 1),
     (Bug::HeartbeatWaitsForLargeWrite, |seed| large_write(seed, Settings::default()), 1),
 ];
