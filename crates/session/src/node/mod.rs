@@ -6,6 +6,7 @@
 //! | `call` | commands that the node submits to its own replicas |
 //! | `comparison` | compares the contents of the replicas in the background |
 //! | `defrag` | returns freed memory to the system |
+//! | `descriptors` | keeps outgoing connections within the limit on open files |
 //! | `isolation` | makes clients leave a node that has no quorum |
 //! | `maintenance` | maintenance notifications to clients |
 //! | `memory` | accounting for `maxmemory` and `maxmemory-clients` |
@@ -21,6 +22,7 @@ pub(crate) mod advertising;
 pub(crate) mod call;
 pub(crate) mod comparison;
 pub(crate) mod defrag;
+pub(crate) mod descriptors;
 pub(crate) mod isolation;
 pub(crate) mod maintenance;
 pub(crate) mod memory;
@@ -90,6 +92,7 @@ pub struct Node {
     pub(crate) uses_redirects: Cell<bool>,
     pub(crate) primary_slots: PrimarySlots,
     quorum_waits: isolation::QuorumWaits,
+    outgoing: descriptors::Outgoing,
     standby_clients: standby_clients::StandbyClients,
     pub(crate) sampler: Sampler,
     /// The totals at the last CONFIG RESETSTAT.
@@ -336,6 +339,7 @@ impl Node {
             uses_redirects: Cell::new(false),
             primary_slots: PrimarySlots::default(),
             quorum_waits: Default::default(),
+            outgoing: Default::default(),
             standby_clients: Default::default(),
             sampler: Sampler::default(),
             stats_baseline: Cell::default(),
@@ -429,7 +433,8 @@ impl Node {
     /// Whether another client may connect. If not, counts a rejected connection.
     #[must_use]
     pub fn accepts_client(&self) -> bool {
-        let room = self.connected() < self.clients_max();
+        let room = self.connected() < self.clients_max()
+            && self.connected() + self.outgoing.beyond_reserve() < self.process.clients_max;
         if !room {
             self.counters.rejected.set(self.counters.rejected.get() + 1);
         }

@@ -21,6 +21,7 @@ use quorate_resp::{ReplyScanner, Value, ValueDecoder, ValueLimits, encode_comman
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::node::Node;
+use crate::node::descriptors::Descriptors;
 
 /// The limit for connecting, and for each pause within a reply that is due.
 pub(crate) const LINK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -72,6 +73,8 @@ pub(crate) struct Link {
     /// Random.
     pub(super) id: u64,
     stream: Stream,
+    /// Set for a link that serves clients. The number of the others is small.
+    pub(super) descriptor: Option<Descriptors>,
     decoder: ValueDecoder,
     scanner: ReplyScanner,
     /// The received bytes that the scanner has not seen.
@@ -149,6 +152,7 @@ impl Link {
         let mut link = Self {
             id: own.as_slice().get_u64(),
             stream,
+            descriptor: None,
             decoder,
             scanner: ReplyScanner::default(),
             input: BytesMut::new(),

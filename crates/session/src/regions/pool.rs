@@ -20,7 +20,13 @@ pub(super) async fn take_link(node: &Node, route @ (.., region): Route) -> io::R
     match std::iter::from_fn(take_idle).find_map(|mut link| link.is_usable(node).then_some(link)) {
         Some(link) => Ok(link),
         None => {
-            Ok(Link::connect_to_region(node, &node.addresses_of(|other| other == region), region).await?.0)
+            // All addresses are tried at once.
+            let addresses = node.addresses_of(|other| other == region);
+            let attempts = node.take_descriptors(addresses.len())?;
+            let (mut link, _) = Link::connect_to_region(node, &addresses, region).await?;
+            drop(attempts);
+            link.descriptor = Some(node.take_descriptors(1)?);
+            Ok(link)
         }
     }
 }

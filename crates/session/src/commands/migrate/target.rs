@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::request::Request;
 use super::round::Item;
 use crate::node::Node;
+use crate::node::descriptors::Descriptors;
 
 /// The size of one write. The timeout applies to each write separately.
 const STEP_BYTES: usize = 64 << 10;
@@ -27,6 +28,7 @@ type Done = Result<(), CommandError>;
 /// A connection to the target. Each MIGRATE opens its own; none is cached.
 pub(super) struct Target {
     stream: Stream,
+    _descriptor: Descriptors,
     timeout: Duration,
     decoder: ValueDecoder,
     out: Vec<u8>,
@@ -41,6 +43,7 @@ impl Target {
         // An invalid port is treated as one that refuses connections.
         let port: u16 = request.port.parse().unwrap_or(0);
         let addr = format!("{host}:{port}");
+        let _descriptor = node.take_descriptors(1).map_err(|_| IOERR_CONNECT)?;
         let connected = timeout(request.timeout, node.network.connect(&addr)).await;
         // Redis notices a refused connection only when it writes, so report the same error.
         let stream = connected.map_err(|_| IOERR_CONNECT)?.map_err(|error| match error.kind() {
@@ -52,7 +55,13 @@ impl Target {
             reply_bytes: REPLY_BYTES_MAX,
             ..ValueLimits::default()
         };
-        Ok(Self { stream, timeout: request.timeout, decoder: ValueDecoder::new(limits), out: Vec::new() })
+        Ok(Self {
+            stream,
+            _descriptor,
+            timeout: request.timeout,
+            decoder: ValueDecoder::new(limits),
+            out: Vec::new(),
+        })
     }
 
     /// Authenticates and selects the database, before anything is sent.
