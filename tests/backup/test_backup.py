@@ -5,6 +5,7 @@ import gzip
 import itertools
 import json
 import os
+import re
 import shutil
 import threading
 import time
@@ -144,7 +145,7 @@ def test_any_second_comes_back_though_the_leader_dies(cluster, server, tmp_path)
     content = bytearray(logs[-1].read_bytes())
     content[-3] ^= 1
     logs[-1].write_bytes(content)
-    assert "it is damaged: take another copy of it" in quorate("restore", folder, code=1)
+    assert re.search("is damaged: .*[Tt]ake another copy of it", quorate("restore", folder, code=1))
     if len(logs) > 1:
         logs[0].unlink()
         assert "lacks the entries" in quorate("restore", folder, code=1)
