@@ -24,8 +24,8 @@ from support.mock_s3 import Bucket
 from support.resp_client import ErrorReply, as_map
 from support.two_regions import confirmed, order, regions
 
-# Pages whose commands need a package or Helm: test_debian_recipe.py and test_kubernetes.py execute them.
-ELSEWHERE = {"operations/install.md", "operations/kubernetes.md"}
+# Pages whose commands need a package, Helm or a release: test_debian_recipe.py, test_kubernetes.py and test_torture_upgrade.py execute them.
+ELSEWHERE = {"operations/install.md", "operations/kubernetes.md", "operations/torture.md"}
 SCENARIOS = {}
 KEYS = [f"user:{n}" for n in range(500)]
 

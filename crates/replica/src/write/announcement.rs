@@ -1,7 +1,7 @@
 //! The subscriber counts that precede a command that may publish, as the internal command `\0listeners`.
 //!
-//! Apply keeps the counts until the next announcement or the end of the entry. They are meant for one command,
-//! so the outbox moves them with that command, and cancels them before any other.
+//! Apply keeps the counts until the next announcement or the end of the entry. They are meant for one
+//! command, so the outbox moves them with that command, and cancels them before any other.
 
 use quorate_keyspace::Element;
 use quorate_keyspace::acl::NODE_USER;

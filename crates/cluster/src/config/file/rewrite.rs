@@ -39,8 +39,8 @@ struct Edits {
 }
 
 impl Edits {
-    /// Keeps the file valid without the external `aclfile`. Its own `aclfile` is then read, and must not define
-    /// a user that gets a line. If it does, lines replace it.
+    /// Keeps the file valid without the external `aclfile`. Its own `aclfile` is then read, and must not
+    /// define a user that gets a line. If it does, lines replace it.
     fn avoid_duplicate_users(&mut self, in_file: &Config, alone: &Config) {
         let inline = in_file.users();
         let mut in_aclfile = alone.users();
