@@ -26,6 +26,7 @@ class Relay:
 
     def __init__(self, node):
         self.node, self.requests, self.losing, self.lost = node, bytearray(), [], 0
+        self.on_loss = lambda: None
         self.listener = socket.create_server(("127.0.0.1", 0), backlog=512)
         self.port = self.listener.getsockname()[1]
         threading.Thread(target=self.accept, daemon=True).start()
@@ -56,6 +57,7 @@ class Relay:
                     self.requests += data
                 elif self.losing and self.losing[0] in data:
                     self.lost += 1
+                    self.on_loss()
                     target.sendall(data.partition(self.losing.pop(0))[0])
                     break
                 target.sendall(data)
@@ -95,6 +97,25 @@ def connect(relay, **options):
 def db(relay):
     with connect(relay) as db:
         yield db
+
+
+@pytest.mark.parametrize("how", ["command", "pipeline", "transaction"])
+def test_a_refused_retry_has_an_unknown_outcome(node, relay, db, how):
+    def increment():
+        return db.incrby("hits", 7) if how == "command" else db.pipeline(transaction=how == "transaction").incrby("hits", 7).execute()
+
+    relay.on_loss = lambda: node.call("CONFIG", "SET", "min-replicas-to-write", 1)
+    db.set("hits", 70000)
+    relay.lose(b":70007\r\n")
+    try:
+        with pytest.raises(redis.ResponseError, match="UNKNOWN an earlier attempt may have been applied"):
+            increment()
+        with pytest.raises(redis.ResponseError, match="NOREPLICAS") as first_attempt:
+            increment()
+        assert "UNKNOWN" not in str(first_attempt.value)
+    finally:
+        node.call("CONFIG", "SET", "min-replicas-to-write", 0)
+    assert db.get("hits") == b"70007"
 
 
 def fork(work):

@@ -13,6 +13,8 @@
 //   with an AbortError if its connection breaks.
 // - If the server has forgotten the session, or the session belongs to another user, the client opens a new one and sends the commands
 //   again. The caller gets the error if an earlier attempt may have been executed, or if a later write has been executed.
+// - If a retry fails with CLUSTERDOWN, NOREPLICAS, MISCONF or OOM, the caller gets UNKNOWN, because an earlier attempt may have been
+//   executed.
 // - `duplicate()` returns a plain Redis. Open another client instead.
 "use strict";
 const { load } = require("./modules.cjs");
@@ -25,6 +27,8 @@ const WINDOW = 256;
 const SESSION_MS = 30 * 60 * 1000;
 /** The server has rejected the session, and has not executed this attempt. */
 const REFUSAL = /^(FORGOTTEN this session|NOPERM this ONCE session belongs to another user)/;
+/** A node can give these errors without looking up the number, so they say nothing about an earlier attempt. */
+const NOT_APPLIED = /^(?:EXECABORT [^:]*: )?(CLUSTERDOWN|NOREPLICAS|MISCONF|OOM) /;
 
 const CHANGES_USER = new Set(["auth", "hello", "reset"]);
 /** These wait for the replies to all numbered commands, because a refused command must be resent in the same connection state. */
@@ -48,6 +52,8 @@ class Request {
     sent = 0;
     /** Whether it was refused and then given a new number. */
     isRenewed = false;
+    /** @type {string[]} The errors of the commands of a transaction, which precede that of its EXEC. */
+    stepErrors = [];
     isIntercepted = false;
     isSettled = false;
     /** @type {(() => void) | undefined} Delivers the withheld reply to the caller. */
@@ -273,6 +279,13 @@ class Quorate extends Redis {
         for (const each of isWrite ? request.commands : []) {
             const { toWritable } = each;
             let line;
+            if (each !== command) {
+                const rejectStep = each.reject;
+                each.reject = (error) => {
+                    request.stepErrors.push(error.message);
+                    rejectStep(error);
+                };
+            }
             each.toWritable = (socket) => {
                 line ??= toWritable.call(each, socket);
                 if (each === command) request.sent++;
@@ -285,7 +298,10 @@ class Quorate extends Redis {
             this.#answered(request, false, () => resolve(own));
             return command.promise;
         };
-        command.reject = (error) => this.#answered(request, isWrite && REFUSAL.test(error.message), () => reject(error));
+        command.reject = (error) => {
+            if (isWrite && request.sent > 1) markUnknown(error, request);
+            this.#answered(request, isWrite && REFUSAL.test(error.message), () => reject(error));
+        };
     }
 
     /** Delivers a reply, or holds it back if the request is going to be sent again. */
@@ -339,6 +355,12 @@ class Quorate extends Redis {
     #adopt(session) {
         [this.#session, this.#next, this.#expires] = [String(session), 1, Date.now() + SESSION_MS];
     }
+}
+
+/** Rewrites the error of a retry that says "not applied", which the caller would take for the outcome of all attempts. */
+function markUnknown(error, { stepErrors }) {
+    const code = [error.message, ...stepErrors].map((message) => NOT_APPLIED.exec(message)?.[1]).find(Boolean);
+    if (code) error.message = `UNKNOWN an earlier attempt may have been applied, and the last one has failed with ${code}`;
 }
 
 /** Puts `ONCE session number` in front of an encoded command of `count` words. */

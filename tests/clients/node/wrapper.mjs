@@ -15,6 +15,7 @@ const values = (replies) => replies.map(([error, value]) => error ?? value);
 class Relay {
     requests = "";
     losing = [];
+    onLoss = async () => {};
     server = net.createServer((client) => {
         const node = net.connect(port, host);
         let isBroken = false;
@@ -28,7 +29,7 @@ class Relay {
             if (at < 0) return void client.write(data);
             this.losing.shift();
             isBroken = true;
-            client.end(data.subarray(0, at));
+            this.onLoss().then(() => client.end(data.subarray(0, at)));
         });
         client.on("error", () => {}).on("close", () => node.destroy());
         node.on("error", () => {});
@@ -71,6 +72,18 @@ await scenario("a long pipeline with scripts and a transaction", async (db, rela
     relay.losing.push(":1\r\n", ":400\r\n", "*2\r\n:601\r\n");
     const replies = await pipeline.multi().incr("hits").exec().hset("user", { name: "ann" }).hgetall("user").exec();
     assert.deepEqual(values(replies), [...upTo(600), "OK", "QUEUED", [601], 1, { name: "ann" }]);
+});
+
+await scenario("a refused retry has an unknown outcome", async (db, relay) => {
+    relay.onLoss = () => admin.config("SET", "min-replicas-to-write", 1);
+    for (const increment of [() => db.incrby("hits", 7), () => db.multi().incrby("hits", 7).exec()]) {
+        await db.set("hits", 70000);
+        relay.losing.push(":70007\r\n");
+        await assert.rejects(increment(), /UNKNOWN an earlier attempt may have been applied/);
+        await assert.rejects(increment(), /NOREPLICAS|EXECABORT/);
+        await admin.config("SET", "min-replicas-to-write", 0);
+        assert.equal(await db.get("hits"), "70007");
+    }
 });
 
 await scenario("transactions", async (db, relay) => {

@@ -11,7 +11,7 @@ from typing import Any
 
 import redis
 
-from .protocol import Command, words
+from .protocol import Command, error_code, words
 from .runtime import Runtime
 
 # The server remembers this many numbers of a session, counted back from the highest one.
@@ -26,6 +26,8 @@ CHANGES_CONNECTION = CHANGES_USER | {"select", "multi", "exec", "discard", "watc
 _PUBLISHES = {"publish", "spublish"}
 # The code alone would also match the errors of scripts and of ACL rules. redis-py removes the word NOPERM from a message.
 _REFUSALS = ("FORGOTTEN this session", "this ONCE session belongs to another user")
+# A node can give these errors without looking up the number, so they say nothing about an earlier attempt.
+_NOT_APPLIED = ("CLUSTERDOWN", "NOREPLICAS", "MISCONF", "OOM")
 
 
 class Kind(enum.Enum):
@@ -152,8 +154,16 @@ class Call:
             try:
                 return await send(prefix)
             except redis.ResponseError as error:
+                if (outcome := self.outcome_of(error)) is not error:
+                    raise outcome from error
                 if not (_is_refusal(error) and self.renew()):
                     raise
+
+    def outcome_of(self, reply: Any) -> Any:
+        """The reply for the caller, who would take "not applied" for the outcome of all attempts."""
+        if self._reservation is None or self._reservation.sent == 1 or (code := error_code(reply)) not in _NOT_APPLIED:
+            return reply
+        return redis.ResponseError(f"UNKNOWN an earlier attempt may have been applied, and the last one has failed with {code}")
 
     def finish(self) -> None:
         if self._reservation is not None:
@@ -211,6 +221,8 @@ class Batches:
     def settle(self) -> None:
         """Ends the batch after its replies have been read, or keeps the commands that must be sent again."""
         writes = self.writes()
+        for at in writes:
+            self.replies[at] = self._call.outcome_of(self.replies[at])
         refused = [at for at in writes if _is_refusal(self.replies[at])]
         # Writes are sent again only if none has overtaken them. The reads after them are repeated, to see their effects.
         if refused and self._call.renew() and refused == writes[-len(refused) :]:
