@@ -1,7 +1,7 @@
 //! Replaces a small file whose contents the caller also keeps in memory, such as `identity` (R7).
 //!
-//! After a failure at or after the rename, the next start may find either contents. The caller cannot follow
-//! such a file in memory, so a node never continues in that state.
+//! After an I/O error at or after the rename, the next start may find either contents. The caller cannot
+//! follow such a file in memory, so a node never continues in that state.
 
 use std::io;
 use std::path::Path;
@@ -25,18 +25,20 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, temporary: &Path, contents: &B
             Op::Close { path: temporary.clone() },
         ])
     };
-    let rename = || {
-        disk.run(vec![
-            Op::Rename { from: temporary.to_path_buf(), to: path.to_path_buf() },
-            Op::SyncDir { path: path.parent().expect("a file is in a directory").to_path_buf() },
-        ])
-    };
+    let rename = || disk.run(vec![Op::Rename { from: temporary.to_path_buf(), to: path.to_path_buf() }]);
+    let dir = path.parent().expect("a file is in a directory");
+    let sync_dir = || disk.run(vec![Op::SyncDir { path: dir.to_path_buf() }]);
 
     write()?;
-    let Err(error) = rename() else { return Ok(()) };
+    let replaced = match rename() {
+        Err(error) if is_refusal(&error) => return Err(error),
+        renamed => renamed.and_then(|()| sync_dir()),
+    };
+    let Err(error) = replaced else { return Ok(()) };
 
-    // A second fsync alone would prove nothing. A second rename gives it a change to write.
-    if write().and_then(|()| rename()).is_ok() {
+    // A second fsync alone would prove nothing. A second rename gives it a change to write. The first attempt
+    // stays uncertain, however the second one fails.
+    if write().and_then(|()| rename()).and_then(|()| sync_dir()).is_ok() {
         return Ok(());
     }
 
@@ -47,4 +49,10 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, temporary: &Path, contents: &B
     let error = io::Error::new(error.kind(), text);
     disk.stop_node(&error);
     Err(error)
+}
+
+/// Whether a rename that has failed with this error has certainly changed nothing.
+fn is_refusal(error: &io::Error) -> bool {
+    use io::ErrorKind::{PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded | ReadOnlyFilesystem | PermissionDenied)
 }

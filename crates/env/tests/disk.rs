@@ -287,3 +287,84 @@ fn a_replacement_stops_the_node_only_if_it_fails_from_the_rename_on() {
     replace("directory", "file.new").expect_err("the rename fails");
     assert!(matches!(&stops()[..], [why] if why.contains("may take effect at the next start")));
 }
+
+/// The real disk, whose renames and fsyncs of directories fail as planned.
+struct FailingDisk {
+    real: RealDisk,
+    /// The error numbers of the next such operations, in order. 0 is success.
+    errors: Mutex<std::vec::IntoIter<i32>>,
+    has_stopped: Mutex<bool>,
+}
+
+impl Disk for FailingDisk {
+    fn run(&self, ops: Vec<Op>) -> io::Result<()> {
+        for op in ops {
+            if matches!(op, Op::Rename { .. } | Op::SyncDir { .. })
+                && let Some(error @ 1..) = self.errors.lock().expect("not poisoned").next()
+            {
+                return Err(io::Error::from_raw_os_error(error));
+            }
+            self.real.run(vec![op])?;
+        }
+        Ok(())
+    }
+
+    fn stop_node(&self, _: &io::Error) {
+        *self.has_stopped.lock().expect("not poisoned") = true;
+    }
+
+    fn submit(&self, queue: Queue, ops: Vec<Op>, done: quorate_env::Completion) {
+        self.real.submit(queue, ops, done);
+    }
+
+    fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
+        self.real.read(path, offset, len)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        self.real.list(path)
+    }
+
+    fn len(&self, path: &Path) -> io::Result<Option<u64>> {
+        self.real.len(path)
+    }
+
+    fn create_dir(&self, path: &Path) -> io::Result<()> {
+        self.real.create_dir(path)
+    }
+
+    fn lock(&self, path: &Path) -> io::Result<()> {
+        self.real.lock(path)
+    }
+
+    fn boot_id(&self) -> String {
+        self.real.boot_id()
+    }
+}
+
+#[test]
+fn a_refused_rename_stops_the_node_only_after_an_uncertain_attempt() {
+    use quorate_env::replace::replace_file;
+    use rustix::io::Errno;
+
+    // Returns the contents after a failed replacement, and whether the node has stopped.
+    let fail_with = |errors: &[i32]| {
+        let dir = dir();
+        let path = dir.path().join("file");
+        let temporary = dir.path().join("file.new");
+        let errors = Mutex::new(Vec::from(errors).into_iter());
+        let disk = FailingDisk { real: disk(), errors, has_stopped: Mutex::new(false) };
+
+        replace_file(&disk.real, &path, &temporary, &Bytes::from("old")).expect("replaced");
+        replace_file(&disk, &path, &temporary, &Bytes::from("new")).expect_err("it fails");
+        (disk.read(&path, 0, 10).expect("read"), disk.has_stopped.into_inner().expect("not poisoned"))
+    };
+
+    let eio = Errno::IO.raw_os_error();
+    for refusal in [Errno::NOSPC, Errno::DQUOT, Errno::ROFS, Errno::ACCESS].map(Errno::raw_os_error) {
+        assert_eq!(fail_with(&[refusal, refusal]), (Bytes::from("old"), false));
+        assert_eq!(fail_with(&[eio, refusal]), (Bytes::from("old"), true));
+        // The first rename succeeds, and the fsync of the directory fails.
+        assert_eq!(fail_with(&[0, refusal, refusal]), (Bytes::from("new"), true));
+    }
+}
