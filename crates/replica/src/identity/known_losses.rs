@@ -3,7 +3,10 @@
 //!
 //! Each line is a warning. Status shows them until the operator deletes the file.
 
+use std::io;
 use std::path::PathBuf;
+
+use bytes::Bytes;
 
 use super::Identity;
 use crate::durable::replace_file;
@@ -20,11 +23,17 @@ pub(super) struct KnownLosses {
 }
 
 impl Identity {
-    /// Reads the file at startup. Blocks.
-    pub(super) fn load_losses(&self) {
-        let bytes = self.env.disk.read(&self.losses_path(), 0, FILE_BYTES_MAX).unwrap_or_default();
+    /// Reads the file at startup. A failed read is an error, or the next loss would overwrite the others.
+    /// Blocks.
+    pub(super) fn load_losses(&self) -> io::Result<()> {
+        let bytes = match self.env.disk.read(&self.losses_path(), 0, FILE_BYTES_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Bytes::new(),
+            read => read?,
+        };
+
         let text = String::from_utf8_lossy(&bytes).replace(|c: char| c.is_control() && c != '\n', " ");
         self.known().losses = KnownLosses { is_stored: !text.is_empty(), text };
+        Ok(())
     }
 
     /// Logs a loss and stores it, unless it is known. Blocks.

@@ -222,7 +222,7 @@ impl Identity {
         }
 
         identity.repair_secret()?;
-        identity.load_losses();
+        identity.load_losses()?;
         Ok(Arc::new(identity))
     }
 

@@ -21,16 +21,20 @@ const FILE: &str = "cluster-secret.retired";
 const FILE_BYTES_MAX: usize = 16 << 10;
 const SECRETS_MAX: usize = 4;
 
-/// Skips damaged lines. Blocks.
-fn read(env: &Env, dir: &Path) -> Vec<Secret> {
-    let file = env.disk.read(&dir.join(FILE), 0, FILE_BYTES_MAX).unwrap_or_default();
+/// Skips damaged lines. A failed read is an error, or [`record`] would overwrite the secrets. Blocks.
+fn read(env: &Env, dir: &Path) -> io::Result<Vec<Secret>> {
+    let file = match env.disk.read(&dir.join(FILE), 0, FILE_BYTES_MAX) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        read => read?,
+    };
+
     let lines = file.split(|byte| *byte == b'\n');
-    lines.filter_map(|line| Secret::parse(&hex::decode(line).ok()?).ok()).take(SECRETS_MAX).collect()
+    Ok(lines.filter_map(|line| Secret::parse(&hex::decode(line).ok()?).ok()).take(SECRETS_MAX).collect())
 }
 
 /// Durably records a secret that is about to be replaced. Blocks.
 pub(super) fn record(env: &Env, dir: &Path, secret: &Secret) -> io::Result<()> {
-    let known = read(env, dir);
+    let known = read(env, dir)?;
     if known.first() == Some(secret) {
         return Ok(());
     }
@@ -44,7 +48,8 @@ impl Dialer {
     /// discards the response.
     pub(crate) async fn notify_with_retired_secret(&self, addr: &str, request: &Request) -> io::Result<()> {
         let in_use = self.keyring.secrets();
-        for secret in read(&self.env, self.identity.dir()).iter().filter(|secret| !in_use.contains(secret)) {
+        let retired = read(&self.env, self.identity.dir())?;
+        for secret in retired.iter().filter(|secret| !in_use.contains(secret)) {
             let hello = self.hello(0, Class::Join);
             let mut stream = self.env.net.connect_node(addr, hello.class.liveness()).await?;
             let (secrets, credentials) = ([secret.bound_to(&stream)], || self.identity.credentials());
