@@ -80,39 +80,69 @@ def test_the_only_copy_feeds_a_new_node_despite_a_bad_sector(make_cluster):
     eventually(lambda: not segment.exists(), "the segment is replaced")
 
 
-@pytest.mark.parametrize("is_whole_file", [False, True])
-def test_peers_repair_a_bad_sector_at_the_start(make_cluster, is_whole_file):
-    cluster, node, fault, segment, at = stopped_with_old_segment(make_cluster, 3)
-    fault.fail_reads(segment, None if is_whole_file else at)
+def segments(node):
+    return {path.name: path.read_bytes() for path in node.folder.glob("log/*.log")}
+
+
+def test_a_read_error_at_the_start_cuts_nothing(make_cluster):
+    _, node, fault, segment, at = stopped_with_old_segment(make_cluster, 3)
+    before = segments(node)
+    for place in [(segment, None), (segment, at), place_of(node, f"<{KEYS - 1}>v".encode())]:
+        for error in [errno.EIO, errno.ENOMEM]:
+            fault.fail_reads(*place, error=error)
+            assert_fails(node.launch(), f"os error {error}")
+            assert segments(node) == before
+
+    fault.heal()
     node.restart()
     eventually(lambda: node.call("DBSIZE") == KEYS, "the node has all keys")
-    cluster.assert_digests_equal()
+    assert not (node.folder / "quarantine").exists()
 
 
-def test_recover_keeps_what_precedes_a_bad_sector(make_cluster):
+def test_a_read_error_in_recover_drops_nothing(make_cluster):
     _, node, fault, segment, at = stopped_with_old_segment(make_cluster, 1)
+    before = segments(node)
     fault.fail_reads(segment, at)
-    assert_fails(node.launch(), segment.name)
 
     command = [binary(), "recover", "--data-dir", node.folder, "--accept-loss", "--yes"]
-    subprocess.run(command, env=os.environ | fault.environment, check=True, timeout=120)
-    node.restart()
-    eventually(lambda: node.call("EXISTS", "k:4", "k:5") == 1, "the node serves the earlier writes")
+    result = subprocess.run(command, env=os.environ | fault.environment, capture_output=True, text=True, check=False, timeout=120)
+    assert result.returncode == 1 and "os error 5" in result.stderr
+    assert segments(node) == before
 
-
-def test_other_read_errors_cut_nothing(make_cluster):
-    _, node, fault, segment, at = stopped_with_old_segment(make_cluster, 3)
-    fault.fail_reads(segment, at, error=errno.ENOMEM)
-    assert_fails(node.launch(), "os error 12")
-
-    # At the end of the log, an unreadable record must not pass for a torn write.
-    fault.fail_reads(*place_of(node, f"<{KEYS - 1}>v".encode()))
-    assert_fails(node.launch(), "os error 5")
-
-    fault.fail_reads(segment, at, times=1)
+    fault.heal()
     node.restart()
     eventually(lambda: node.call("DBSIZE") == KEYS, "the node has all keys")
-    assert fault.has_ended() and not (node.folder / "quarantine").exists()
+
+
+def test_unreadable_warnings_of_losses_fail_the_start(make_cluster):
+    (node,) = make_cluster().start(1).nodes
+    node.terminate()
+    losses = node.folder / "lost-history"
+    losses.write_text("an earlier loss\n")
+
+    DiskFault(node).fail_reads(losses, times=1)
+    assert_fails(node.launch(), "lost-history")
+    node.restart()
+    eventually(lambda: "an earlier loss" in str(node.status()["warnings"]), "the node warns")
+
+
+def test_a_rotation_keeps_retired_secrets_that_it_cannot_read(make_cluster):
+    (node,) = make_cluster().start(1).nodes
+    node.terminate()
+    retired = node.folder / "cluster-secret.retired"
+    earlier = b"an earlier secret of this cluster\n".hex()
+    retired.write_text(earlier + "\n")
+    fault = DiskFault(node)
+    fault.fail_reads(retired)
+    node.restart()
+
+    (node.folder / "new-secret").write_text("the next secret of this cluster")
+    (node.folder / "new-secret").rename(node.folder / "cluster-secret.next")
+    eventually(lambda: retired.name in str(node.status()["warnings"]), "the node warns")
+
+    fault.heal()
+    eventually(lambda: "also accepts the cluster secret" in node.log(), "the rotation continues")
+    assert retired.read_text().split()[1:] == [earlier]
 
 
 def test_an_unreadable_record_of_settings_drops_no_change(make_cluster, tmp_path):

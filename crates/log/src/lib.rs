@@ -64,7 +64,6 @@ pub use repair::{DamagedEntry, Patch, Remedy, correct_one_byte, find_payload};
 pub use report::{Damage, OpenError, Recovery, Stats};
 pub use room::{Appends, LogRoom};
 pub use salvage::{SalvagedEntry, salvage, salvage_all};
-pub use scan::read_past_bad_sectors;
 pub use scrub::{ControlFileCheck, SegmentCheck};
 pub use segment::is_spare;
 pub use votes::VOTE_BYTES_MAX;

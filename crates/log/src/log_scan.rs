@@ -96,7 +96,7 @@ impl LogScan {
             self.damaged_at_end("the next segment's start record does not match the entries before it");
         }
         let path = path_of(dir, link.id.number);
-        let mut reader = Reader::new(disk, &path)?.passing_bad_sectors(link.end.is_some());
+        let mut reader = Reader::new(disk, &path)?;
         let extent = Extent { id: link.id, start: link.start.lsn, end: link.end.map(|end| end.lsn) };
         let chain = (!is_oldest).then_some(self.chain);
         let shards = &mut self.shards;

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
 use quorate_env::Disk;
-use quorate_env::disk::Unreadable;
 use quorate_inject::inject;
 
 use crate::entry::{Entry, ShardId};
@@ -84,16 +83,6 @@ impl IncrementalRead {
     }
 }
 
-/// Reads the bytes of entries. A bad sector is reported as damage, like a wrong checksum.
-fn read_entries(disk: &dyn Disk, path: &Path, at: u64, len: usize) -> io::Result<Bytes> {
-    match read_full(disk, path, at, len) {
-        Err(error) if Unreadable::is_cause_of(&error) => {
-            Err(io::Error::new(io::ErrorKind::InvalidData, error))
-        }
-        read => read,
-    }
-}
-
 /// Reads the next chunk of a large entry. Returns the entry after the last chunk.
 fn read_chunk(
     disk: &dyn Disk,
@@ -109,7 +98,7 @@ fn read_chunk(
     }
 
     let have = partial.bytes.len();
-    let chunk = read_entries(disk, &segment.path, at + have as u64, STEP_BYTES.min(size - have))?;
+    let chunk = read_full(disk, &segment.path, at + have as u64, STEP_BYTES.min(size - have))?;
     if chunk.is_empty() {
         return Err(damaged(&segment.path, at, shard, entry));
     }
@@ -147,8 +136,7 @@ fn read_batch(
 ) -> io::Result<()> {
     let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
     let from = first.location.lsn;
-    let bytes =
-        read_entries(disk, &segment.path, segment.offset(from), (last.location.end() - from) as usize)?;
+    let bytes = read_full(disk, &segment.path, segment.offset(from), (last.location.end() - from) as usize)?;
     for entry in entries {
         let at = (entry.location.lsn - from) as usize;
         let record = bytes.get(at..at + entry.location.size() as usize);

@@ -137,14 +137,6 @@ impl DamagedEntry {
 impl Damage {
     /// How to repair this in place, if that is possible. Blocks.
     pub fn remedy(&self, disk: &dyn Disk) -> io::Result<Option<Remedy>> {
-        match self.find_remedy(disk) {
-            // A write to a part of a bad sector would fail too.
-            Err(error) if quorate_env::disk::Unreadable::is_cause_of(&error) => Ok(None),
-            remedy => remedy,
-        }
-    }
-
-    fn find_remedy(&self, disk: &dyn Disk) -> io::Result<Option<Remedy>> {
         let number = self.file.file_name().and_then(|name| number_of(name.to_str()?));
         let mut reader = Reader::new(disk, &self.file)?;
         let Some(head) = reader.bytes(0, HEADER_USED_BYTES)? else { return Ok(None) };
@@ -222,7 +214,7 @@ pub fn find_payload(
 
     for number in numbers {
         let path = path_of(dir, number);
-        let mut reader = Reader::new(disk, &path)?.passing_bad_sectors(true);
+        let mut reader = Reader::new(disk, &path)?;
         let Some(bytes) = reader.bytes(0, reader.len() as usize)? else { continue };
         let DecodedHeader::Valid(id, _) = SegmentId::decode_header(&bytes, number) else { continue };
         let Some((_, start)) = read_start(&mut reader, id)? else { continue };

@@ -13,7 +13,7 @@ use quorate_env::Disk;
 
 use crate::entry::{Entry, ShardId};
 use crate::record::{GROUP_BYTES, GROUP_MAGIC, GroupMark, HEADER_BYTES, Header, RecordType};
-use crate::scan::read_past_bad_sectors;
+use crate::scan::read_full;
 use crate::segment::{DecodedHeader, SegmentId, number_of, path_of};
 
 /// How many run numbers are tried for a segment whose header is damaged.
@@ -39,7 +39,7 @@ pub struct SalvagedEntry {
 impl SalvagedEntry {
     /// Reads the entry. `None` if its payload is damaged. Blocks.
     pub fn read(&self, disk: &dyn Disk) -> io::Result<Option<Entry>> {
-        let payload = read_past_bad_sectors(disk, &self.file, self.offset, self.len as usize)?;
+        let payload = read_full(disk, &self.file, self.offset, self.len as usize)?;
         let is_intact = payload.len() == self.len as usize && crc32c::crc32c(&payload) == self.crc;
         Ok(is_intact.then_some(Entry { index: self.index, term: self.term, kind: self.kind, payload }))
     }
@@ -58,7 +58,7 @@ pub fn salvage_all(disk: &dyn Disk, dir: &Path) -> io::Result<BTreeMap<ShardId, 
     // The names are sorted, so the records are replayed in the order in which they were written.
     for number in disk.list(dir)?.iter().filter_map(|name| number_of(name)) {
         let file: Arc<Path> = path_of(dir, number).into();
-        let bytes = read_past_bad_sectors(disk, &file, 0, disk.len(&file)?.unwrap_or(0) as usize)?;
+        let bytes = read_full(disk, &file, 0, disk.len(&file)?.unwrap_or(0) as usize)?;
         let Some((seed, base)) = addressing(&bytes, number) else { continue };
 
         // No record has the type 0, so unused space is skipped without a checksum.

@@ -6,7 +6,6 @@ use std::path::Path;
 use bytes::{Bytes, BytesMut};
 use memchr::memmem;
 use quorate_env::Disk;
-use quorate_env::disk::Unreadable;
 use quorate_inject::inject;
 
 use crate::entry::PAYLOAD_BYTES_MAX;
@@ -19,10 +18,6 @@ use crate::segment::{SEGMENT_HEADER_BYTES, SegmentId};
 const WINDOW_BYTES: usize = 1 << 20;
 /// How many bytes one comparison checks for zeros.
 const BLOCK_BYTES: usize = 4096;
-/// The unit in which the kernel reports a bad sector.
-const PAGE_BYTES: u64 = 4096;
-/// Stands in for unreadable bytes. Zeros could pass for unused space.
-const UNREADABLE_BYTE: u8 = 0xff;
 
 /// A buffered file reader.
 pub(crate) struct Reader<'a> {
@@ -31,20 +26,12 @@ pub(crate) struct Reader<'a> {
     len: u64,
     window: Bytes,
     window_at: u64,
-    /// Whether it reads with [`read_past_bad_sectors`].
-    passes_bad_sectors: bool,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(disk: &'a dyn Disk, path: &'a Path) -> io::Result<Reader<'a>> {
         let len = disk.len(path)?.unwrap_or(0);
-        Ok(Reader { disk, path, len, window: Bytes::new(), window_at: 0, passes_bad_sectors: false })
-    }
-
-    /// Makes a bad sector look like a wrong checksum. That is unsafe at the end of the log, where a wrong
-    /// checksum may pass for a torn write.
-    pub(crate) fn passing_bad_sectors(self, passes_bad_sectors: bool) -> Self {
-        Self { passes_bad_sectors, ..self }
+        Ok(Reader { disk, path, len, window: Bytes::new(), window_at: 0 })
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -62,15 +49,9 @@ impl<'a> Reader<'a> {
             let from = from as usize;
             return Ok(Some(self.window.slice(from..from + len)));
         }
-        self.window = self.read(at, len.max(WINDOW_BYTES))?;
+        self.window = read_full(self.disk, self.path, at, len.max(WINDOW_BYTES))?;
         self.window_at = at;
         Ok((self.window.len() >= len).then(|| self.window.slice(..len)))
-    }
-
-    /// Reads `len` bytes, fewer only at the end of the file. Bypasses the window.
-    fn read(&self, at: u64, len: usize) -> io::Result<Bytes> {
-        let read = if self.passes_bad_sectors { read_past_bad_sectors } else { read_full };
-        read(self.disk, self.path, at, len)
     }
 
     /// The checksum of `len` bytes, read in chunks, or `None` if the file is too short.
@@ -128,32 +109,6 @@ pub(crate) fn read_full(disk: &dyn Disk, path: &Path, at: u64, len: usize) -> io
             break;
         }
         all.extend_from_slice(&more);
-    }
-    Ok(all.freeze())
-}
-
-/// Reads `len` bytes of a segment, fewer only at the end of the file. Pages that the device fails twice to
-/// return are filled with bytes that fail their checksums. All other errors are returned. Blocks.
-pub fn read_past_bad_sectors(disk: &dyn Disk, path: &Path, at: u64, len: usize) -> io::Result<Bytes> {
-    match read_full(disk, path, at, len) {
-        Err(error) if Unreadable::is_cause_of(&error) => {}
-        read => return read,
-    }
-
-    let end = (at + len as u64).min(disk.len(path)?.unwrap_or(0));
-    let mut all = BytesMut::new();
-    let mut next = at;
-    while next < end {
-        let page_end = (next + 1).next_multiple_of(PAGE_BYTES).min(end);
-        let page_len = (page_end - next) as usize;
-        match read_full(disk, path, next, page_len) {
-            Ok(page) => all.extend_from_slice(&page),
-            Err(error) if Unreadable::is_cause_of(&error) => {
-                all.resize(all.len() + page_len, UNREADABLE_BYTE)
-            }
-            Err(error) => return Err(error),
-        }
-        next = page_end;
     }
     Ok(all.freeze())
 }
@@ -377,7 +332,7 @@ fn group_at(reader: &Reader<'_>, id: SegmentId, magic_at: u64) -> io::Result<Opt
         return Ok(None);
     };
     // Bypass the reader's window, which the caller is searching.
-    let bytes = reader.read(offset, GROUP_BYTES as usize)?;
+    let bytes = read_full(reader.disk, reader.path, offset, GROUP_BYTES as usize)?;
     let Some(payload) = bytes.get(HEADER_BYTES..GROUP_BYTES as usize) else { return Ok(None) };
     let Some(mark) = GroupMark::decode(payload) else { return Ok(None) };
 

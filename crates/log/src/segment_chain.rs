@@ -51,22 +51,12 @@ pub(crate) fn find_segments(disk: &dyn Disk, dir: &Path) -> Result<Vec<SegmentFi
     let names = disk.list(dir).map_err(|source| OpenError::Io { path: dir.to_owned(), source })?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| number_of(name)).collect();
     numbers.sort_unstable();
-
-    // A segment before one that is in use cannot be the end of the log.
-    let mut found = Vec::new();
-    let mut is_old = false;
-    for number in numbers.into_iter().rev() {
-        let file = find_segment(disk, dir, number, is_old)?;
-        is_old |= matches!(file.content, Content::Used { .. });
-        found.push(file);
-    }
-    found.reverse();
-    Ok(found)
+    numbers.into_iter().map(|number| find_segment(disk, dir, number)).collect()
 }
 
-fn find_segment(disk: &dyn Disk, dir: &Path, number: u64, is_old: bool) -> Result<SegmentFile, OpenError> {
+fn find_segment(disk: &dyn Disk, dir: &Path, number: u64) -> Result<SegmentFile, OpenError> {
     let path = path_of(dir, number);
-    let found = inspect_segment(disk, &path, number, is_old);
+    let found = inspect_segment(disk, &path, number);
     let content = found.map_err(|source| OpenError::Io { path: path.clone(), source })?;
     match content {
         Ok(content) => Ok(SegmentFile { number, content }),
@@ -75,13 +65,8 @@ fn find_segment(disk: &dyn Disk, dir: &Path, number: u64, is_old: bool) -> Resul
 }
 
 /// Classifies a segment file. The inner `Err` has the format version of a newer release.
-fn inspect_segment(
-    disk: &dyn Disk,
-    path: &Path,
-    number: u64,
-    is_old: bool,
-) -> io::Result<Result<Content, u32>> {
-    let mut reader = Reader::new(disk, path)?.passing_bad_sectors(is_old);
+fn inspect_segment(disk: &dyn Disk, path: &Path, number: u64) -> io::Result<Result<Content, u32>> {
+    let mut reader = Reader::new(disk, path)?;
     let header_len = reader.len().min(SEGMENT_HEADER_BYTES) as usize;
     let header = reader.bytes(0, header_len)?.unwrap_or_default();
 

@@ -238,11 +238,7 @@ impl<'a> DroppedData<'a> {
         let (disk, mut offset) = (&self.env.disk, 0);
         disk.run(vec![Op::Create { path: path.to_path_buf(), len: 0 }])?;
         loop {
-            // A bad sector in a segment may be the reason for the recovery.
-            let bytes = match from.extension().is_some_and(|extension| extension == "log") {
-                true => quorate_log::read_past_bad_sectors(&**disk, from, offset, READ_BYTES)?,
-                false => disk.read(from, offset, READ_BYTES)?,
-            };
+            let bytes = disk.read(from, offset, READ_BYTES)?;
             let len = bytes.len() as u64;
             if len == 0 {
                 return disk.run(vec![Op::SetLen { path: path.clone(), len: offset }, Op::Sync { path }]);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::stream::{self, Stream};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, RaftLogReader};
+use quorate_env::disk::Unreadable;
 use quorate_inject::{Bug, inject, is_injected};
 use quorate_keyspace::batch;
 use quorate_log::{Log, ShardId};
@@ -209,8 +210,9 @@ impl RaftLogReader<TypeConfig> for LogStorage {
             Err(_) if self.log.state(self.shard).purged.is_some_and(|(index, _)| start <= index) => {
                 return Ok(Vec::new());
             }
-            // The follower gets a snapshot instead.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            // The follower gets a snapshot instead. Only here may a bad sector count as damage, because the
+            // state in memory replaces the segment. Elsewhere a passing error could destroy intact entries.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData || Unreadable::is_cause_of(&error) => {
                 self.integrity.suspect();
                 quorate_env::sleep(DAMAGE_PAUSE).await;
                 Vec::new()

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_env::{Disk, Op};
-use quorate_log::{ShardId, read_past_bad_sectors};
+use quorate_log::ShardId;
 use tokio::sync::oneshot;
 
 use crate::snapshot::READ_BYTES;
@@ -100,7 +100,7 @@ pub(super) async fn keep_cut_segments(
 fn copy(disk: &dyn Disk, from: &Path, path: Arc<Path>, len: u64) -> io::Result<()> {
     disk.run(vec![Op::Create { path: path.to_path_buf(), len: 0 }, Op::SetLen { path: path.clone(), len }])?;
     for offset in (0..len).step_by(READ_BYTES) {
-        let bytes = read_past_bad_sectors(disk, from, offset, READ_BYTES)?;
+        let bytes = disk.read(from, offset, READ_BYTES)?;
         if bytes.iter().any(|byte| *byte != 0) {
             disk.run(vec![Op::Write { path: path.clone(), offset, bufs: vec![bytes] }])?;
         }
