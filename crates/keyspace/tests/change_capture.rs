@@ -520,6 +520,18 @@ fn claim(replica: &mut Replica) -> String {
 }
 
 #[test]
+fn an_expired_copy_is_not_sent_when_its_key_gets_another_type() {
+    let retype = "redis.call('EXPIRE','m:1',0);redis.call('HSET','m:1','f',1)";
+    for (first, expected) in
+        [("", ""), ("redis.call('SET','m:2','v');", "m:2+v"), ("redis.call('SET','m:1','v');", "m:1+v")]
+    {
+        let mut node = with_origin(9);
+        node.all(&format!("EVAL {first}{retype} 0"));
+        assert_eq!(node.sent(), expected, "{first}");
+    }
+}
+
+#[test]
 fn a_dead_letter_does_not_follow_a_newer_write() {
     for (level, is_newer_sent) in [(8, false), (8, true), (9, false), (9, true)] {
         let mut node = with_origin(level);

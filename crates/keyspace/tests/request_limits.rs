@@ -354,6 +354,29 @@ pub(crate) fn deleted_keys_add_up_while_their_changes_are_recorded() {
 }
 
 #[test]
+fn an_expired_string_is_copied_once_for_its_origin() {
+    let mut pair = Pair::new(&[("request-memory-max", 64 * MB)]);
+    pair.run("\0capture behind m:");
+    pair.run("SETBIT m:1 8000000 1");
+    let script = "for~i=1,200~do~redis.call('SETRANGE','m:1',0,'y')~end~return~redis.call('EXPIRE','m:1',0)";
+    assert_eq!(pair.run(&format!("EVAL {script} 0")), "1");
+
+    let stored = pair.gateway.keyspace.last_charge().stored;
+    assert!((2_000_000..8 * MB).contains(&stored), "{stored}");
+}
+
+#[test]
+fn expired_strings_add_up_while_they_are_kept_for_their_origin() {
+    for removal in ["'EXPIRE','m:'..i,0", "'FLUSHALL'"] {
+        let mut pair = Pair::new(&[("request-memory-max", 8 * MB)]);
+        pair.run("\0capture behind m:");
+        let script = format!("for~i=1,30~do~redis.call('SETBIT','m:'..i,8e6,1)~redis.call({removal})~end");
+        let reply = pair.run(&format!("EVAL {script} 0"));
+        assert!(reply.starts_with(ENDED), "{removal}: {reply}");
+    }
+}
+
+#[test]
 fn a_script_that_has_used_its_memory_records_changes_without_values() {
     let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
     pair.run("XCFGSET changes CAPTURE * VALUES");

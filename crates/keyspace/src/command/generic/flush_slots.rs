@@ -45,7 +45,9 @@ impl Keyspace {
             }
             for (hash, key) in keys {
                 self.keep_pending_value(db, key.as_bytes());
+                self.events.cdc.is_fill = self.hides_removal_from_origin(db, key.as_bytes());
                 has_removed |= self.remove(db, hash, key.as_bytes());
+                self.events.cdc.is_fill = false;
             }
         }
         // A workspace has few keys or none. This event makes it send the command to the shards.

@@ -194,6 +194,8 @@ pub(crate) struct CaptureBuffer {
     pub(crate) participant_lacks_memory: bool,
     /// The current change concerns only the cache, so the origin must not get it: a fill or an expiry.
     pub(crate) is_fill: bool,
+    /// Keys with a pending change for their origin, and no expiry or flush since.
+    unsent: BTreeSet<DbKey>,
     /// Written strings that have expired or were flushed before their jobs were added. The origin gets them.
     vanished: BTreeMap<DbKey, Str>,
     pub(crate) losses: OriginLosses,
@@ -251,6 +253,9 @@ impl CaptureBuffer {
                 && (is_of_string || REMOVALS.contains(&event) || REPLACEMENTS.contains(&event))
             {
                 self.vanished.remove(&(db, key.into()));
+            }
+            if is_new && self.has_origin(db, key) {
+                self.unsent.insert((db, key.into()));
             }
             self.pending.push(PendingChange {
                 event,
@@ -342,7 +347,10 @@ impl Keyspace {
     /// Called when a value was taken out of its key, to be deleted or stored under another name.
     #[inline]
     pub(in crate::state) fn on_value_taken(&mut self, db: usize, key: &[u8], value: &mut Value) {
-        self.events.cdc.value_removed(db, key, value);
+        // Dropping a cached copy deletes nothing at the origin, even if the key gets another type next.
+        if !(self.events.cdc.is_fill && self.level().protects_origins) {
+            self.events.cdc.value_removed(db, key, value);
+        }
         self.events.cdc.queue_removed(self.meta.index, db, key, value);
         if let Value::Stream(stream) = value
             && self.level().bounds_captures
@@ -360,14 +368,16 @@ impl Keyspace {
     /// Keeps a written string for the origin, although the cache does not keep it.
     pub(crate) fn keep_written_value(&mut self, db: usize, key: &[u8], value: impl FnOnce() -> Str) {
         if self.hides_removal_from_origin(db, key) {
-            self.events.cdc.vanished.insert((db, key.into()), value());
+            let value = value();
+            self.charge_retained(CHANGE_BYTES + (key.len() + value.len()) as u64);
+            self.events.cdc.vanished.insert((db, key.into()), value);
         }
     }
 
     /// Called before a key expires or is flushed. A script may have written it, and adds its jobs at its end.
     pub(crate) fn keep_pending_value(&mut self, db: usize, key: &[u8]) {
-        if !self.events.cdc.pending.is_empty()
-            && self.hides_removal_from_origin(db, key)
+        if self.hides_removal_from_origin(db, key)
+            && self.events.cdc.unsent.remove(&(db, key.into()))
             && let Some(Value::String(text)) = self.live(db, self.hash(key), key).map(|record| &record.value)
         {
             let text = text.clone();
@@ -375,17 +385,14 @@ impl Keyspace {
         }
     }
 
-    /// Calls [`Self::keep_pending_value`] for the keys that were written since the last flush of a database.
+    /// Calls [`Self::keep_pending_value`] for the written keys of a database.
     pub(in crate::state) fn keep_pending_values(&mut self, db: usize) {
-        let cdc = &self.events.cdc;
-        if !cdc.captures.iter().any(|capture| capture.into == CaptureTarget::Queue && capture.db == db) {
+        if !self.level().protects_origins {
             return;
         }
 
-        let of_database = cdc.pending.iter().rev().filter(|change| change.db == db);
-        let recent = of_database.take_while(|change| change.event != "flushdb");
-        let keys = recent.filter(|change| change.is_for_origin).filter_map(|change| change.key.clone());
-        for key in BTreeSet::from_iter(keys) {
+        let of_database = self.events.cdc.unsent.range((db, Box::default())..(db + 1, Box::default()));
+        for (_, key) in Vec::from_iter(of_database.cloned()) {
             self.keep_pending_value(db, &key);
         }
     }
@@ -500,6 +507,7 @@ impl Keyspace {
         cdc.uncharged_bytes = 0;
         cdc.strings_removed.clear();
         cdc.replaced.clear();
+        cdc.unsent.clear();
         cdc.vanished.clear();
         cdc.may_be_gone = false;
     }
@@ -609,8 +617,9 @@ impl Keyspace {
         let mut is_superseded = |change: &'_ PendingChange| {
             let Some(key) = change.key.clone().filter(|_| change.is_for_origin) else { return false };
             let record = self.live(change.db, self.settings.rules.hash(&key), &key);
-            record.is_some_and(|record| matches!(record.value, Value::String(_)))
-                && !later.insert((change.db, key))
+            let has_string = record.is_some_and(|record| matches!(record.value, Value::String(_)))
+                || self.events.cdc.vanished_value(change.db, &key).is_some();
+            has_string && !later.insert((change.db, key))
         };
         (0..pending.len()).rev().filter(|at| is_superseded(&pending[*at])).collect()
     }
