@@ -102,6 +102,48 @@ def test_a_node_without_write_does_not_stop_the_writes_of_others(make_cluster, s
     assert node.call("SET", "user:1", "a") == "OK" and source.values["/u/1"] == b"a"
 
 
+def restart_with(node, setting):
+    """Restarts a node with another origin, or with none."""
+    node.terminate()
+    at = next(at for at, word in enumerate(node.args) if word.startswith("origin="))
+    node.args[at - 1 : at + 1] = ["--set", setting] if setting else []
+    node.restart()
+
+
+@pytest.mark.parametrize("layout", [[], ["shards=4", "shard-logs=separate"]], ids=["one log", "separate logs"])
+def test_writes_are_queued_until_no_member_has_write(make_cluster, source, layout):
+    cluster = make_cluster([origin(source, "write=behind"), *layout]).start(3)
+    *others, last = cluster.nodes
+    last.terminate()
+    for node in others:
+        restart_with(node, origin(source))
+
+    # The only member with write= is down, so it cannot enable anything again.
+    assert others[0].ask("SET", "user:1", "a") == "OK"
+    assert others[0].ask("EXISTS", QUEUE) == 1 and others[0].status()["written-origins"]
+
+    last.restart()
+    restart_with(last, origin(source))
+    eventually(lambda: not any(node.status()["written-origins"] for node in cluster.nodes), "the capture ends")
+    last.ask("DEL", QUEUE)
+    last.ask("SET", "user:2", "b")
+    assert last.ask("EXISTS", QUEUE) == 0
+
+
+def test_the_tools_find_an_origin_that_their_node_lacks(make_cluster, source, tmp_path):
+    node = make_cluster([origin(source, "write=behind")]).start(1).nodes[0]
+    node.call("SET", "user:1", "old")
+    node.call("HSET", "user:hash", "field", "x")
+    quorate("backup", "--addr", addr(node), "--to", tmp_path / "backup")
+    quorate("export", tmp_path / "dump.rdb", "--addr", addr(node), "--skip-unsupported")
+    restart_with(node, None)
+
+    for tool in (["restore", tmp_path / "backup", "--match", "*"], ["import", tmp_path / "dump.rdb"]):
+        node.ask("FLUSHALL")
+        assert "left out" in quorate(*tool, "--into", addr(node))
+        assert node.call("KEYS", "*") == [b"user:hash"]
+
+
 def test_restore_and_import_leave_out_the_keys_of_an_origin(make_cluster, source, tmp_path):
     node = make_cluster([origin(source, "write=behind")]).start(1).nodes[0]
     source.values["/u/1"] = b"old"

@@ -304,14 +304,18 @@ pub fn cluster_version(client: &mut Client) -> Option<u64> {
     Fields(&client.expect(&["QUORATE", "STATUS"]).ok()?).number("level")
 }
 
-/// The key prefixes of the cache origins to which a node sends writes. `config` is the name of CONFIG. If the
-/// node refuses that command, this prints a warning and returns none.
+/// The key prefixes of the cache origins whose writes the cluster queues, or the node is configured to queue.
+/// A released binary reports only the latter. `config` is the name of CONFIG. If the node reports neither,
+/// this prints a warning and returns none.
 ///
 /// # Errors
 /// If the connection fails.
 pub fn written_origins(client: &mut Client, config: &str) -> io::Result<Vec<String>> {
+    let status = client.call(&["QUORATE", "STATUS"])?;
+    let queued = Fields(&status).get("written-origins").and_then(Value::as_array);
+
     let reply = client.call(&[config, "GET", "origin"])?;
-    if let Some(why) = reply.as_error() {
+    if let Some(why) = reply.as_error().filter(|_| queued.is_none()) {
         writeln!(
             io::stderr(),
             "warning: the keys of cache origins with write= cannot be left out, because CONFIG GET origin \
@@ -319,7 +323,11 @@ pub fn written_origins(client: &mut Client, config: &str) -> io::Result<Vec<Stri
         )?;
     }
     let text = reply.as_array().and_then(|pair| pair.get(1)?.as_str());
-    Ok(prefixes_with_writes(text.unwrap_or_default()))
+    let mut prefixes = prefixes_with_writes(text.unwrap_or_default());
+    prefixes.extend(queued.unwrap_or_default().iter().filter_map(Value::as_str).map(str::to_owned));
+    prefixes.sort();
+    prefixes.dedup();
+    Ok(prefixes)
 }
 
 /// Parses any number of `PREFIX URL [ttl=MS] [write=behind|through]`.

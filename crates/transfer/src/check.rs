@@ -61,7 +61,12 @@ impl Limits {
     /// Returns the category under which a key is skipped, or `None` if the cluster accepts it. Without
     /// `may_skip`, a refused key is an error.
     pub(crate) fn check(&self, key: &Key<'_>, may_skip: bool) -> anyhow::Result<Option<String>> {
-        if key.db == 0 && self.origins.iter().any(|prefix| key.name.starts_with(prefix.as_bytes())) {
+        // An origin gets only strings, and the jobs of its queue.
+        let is_sent = |prefix: &String| {
+            let is_queue = key.name.strip_prefix(b"origin:") == Some(prefix.as_bytes());
+            is_queue || (key.is_string() && key.name.starts_with(prefix.as_bytes()))
+        };
+        if key.db == 0 && self.origins.iter().any(is_sent) {
             return Ok(Some(
                 "keys of a cache origin with write=, which could replace newer values there".into(),
             ));

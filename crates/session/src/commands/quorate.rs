@@ -28,7 +28,7 @@ pub(super) fn status(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comm
         reply.int(n as i64);
     };
     let (not_ready, warnings) = (cx.node.cluster.not_ready_for_clients(), cx.node.cluster.warnings());
-    reply.map(24);
+    reply.map(25);
     number(reply, "id", cx.node.cluster.node_id());
     number(reply, "term", view.term);
     reply.bulk(b"leader");
@@ -83,6 +83,11 @@ pub(super) fn status(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comm
     reply.bulk(b"warnings");
     reply.array(warnings.len());
     warnings.iter().for_each(|warning| reply.bulk(warning.as_bytes()));
+    reply.bulk(b"written-origins");
+    cx.node.replica.with_keyspace(|k| {
+        reply.array(k.origin_prefixes(0).count());
+        k.origin_prefixes(0).for_each(|prefix| reply.bulk(prefix));
+    });
     Ok(())
 }
 

@@ -87,6 +87,11 @@ impl<'a> Key<'a> {
         (self.name.len() + self.value.len()) as u64
     }
 
+    /// Whether the value is a string, in any encoding.
+    pub(super) fn is_string(&self) -> bool {
+        self.kind == STRING
+    }
+
     /// Whether the value is a JSON document or a filter.
     pub(super) fn is_of_module(&self) -> bool {
         self.kind == MODULE

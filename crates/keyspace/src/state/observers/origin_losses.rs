@@ -93,6 +93,14 @@ impl Keyspace {
         self.capture_at(db, queue).is_some_and(|capture| capture.into == CaptureTarget::Queue)
     }
 
+    /// The key prefixes of a database whose writes are queued for an origin.
+    pub fn origin_prefixes(&self, db: usize) -> impl Iterator<Item = &[u8]> {
+        let captures = self.events.cdc.captures.iter();
+        captures
+            .filter(move |capture| capture.into == CaptureTarget::Queue && capture.db == db)
+            .map(|capture| &*capture.pattern)
+    }
+
     /// What may have kept a write of `key` from its origin, from the entry `since` on. `number` is that of
     /// its job, if the caller has seen one.
     #[must_use]
