@@ -25,6 +25,15 @@ def wait_for_two_logs(node):
     eventually(lambda: len(rows(node)) == 2 and node.status()["slots-to-move"] == 0, "both shards have their slots")
 
 
+def set_clocks(nodes, seconds):
+    shift(nodes, seconds)
+
+    def is_followed(node):
+        return abs(node.call("QUORATE", "BACKUP", "TIME")[0] / 1000 - time.time() - seconds) < HOUR / 2
+
+    eventually(lambda: all(map(is_followed, nodes)), "all nodes follow the clocks")
+
+
 def test_a_failed_read_of_a_new_shard_fails_the_restore(make_cluster, tmp_path):
     place = tmp_path / "backups"
     (node,) = saving(make_cluster(["shards=1", "shard-logs=separate"]), place)
@@ -152,17 +161,9 @@ def test_a_restore_has_the_writes_after_a_corrected_clock(tmp_path):
         node = nodes[0]
         wait_for_two_logs(node)
 
-        def set_clocks(seconds):
-            shift(nodes, seconds)
-
-            def is_followed(other):
-                return abs(other.call("QUORATE", "BACKUP", "TIME")[0] / 1000 - time.time() - seconds) < HOUR / 2
-
-            eventually(lambda: all(map(is_followed, nodes)), "all nodes follow the clocks")
-
-        set_clocks(HOUR)
+        set_clocks(nodes, HOUR)
         node.call("SET", SECOND, 1)
-        set_clocks(0)
+        set_clocks(nodes, 0)
         fill(node, FIRST, 100)
         fill(node, SECOND, 20)
         time.sleep(0.2)
@@ -176,6 +177,52 @@ def test_a_restore_has_the_writes_after_a_corrected_clock(tmp_path):
     assert "whole: 121 keys" in run("restore", place, "--before", position)[1]
     code, text = run("restore", place, "--time", moment)
     assert code == 0 and "whole: 121 keys" in text and re.search("a clock was set back", text), text
+
+
+def test_a_misdated_base_backup_is_replaced_once(tmp_path):
+    place = tmp_path / "backups"
+    with ClockCluster(tmp_path, [*SLOW_ELECTIONS, *TWO_LOGS]) as cluster:
+        nodes = saving(cluster, place, 3)
+        node = nodes[0]
+        wait_for_two_logs(node)
+        set_clocks(nodes, 3 * DAY)
+        node.call("SET", SECOND, 1)
+        eventually(lambda: len(files(place, ".quorate")) == 2, "a base backup has the wrong date", timeout=60)
+        set_clocks(nodes, 0)
+
+        # Shard 0 is idle, so a new base backup has the position of the misdated one.
+        for _ in range(3):
+            before = set(files(place, ".log"))
+            node.call("INCR", SECOND)
+            eventually(lambda before=before: set(files(place, ".log")) - before, "the write is shipped", timeout=60)
+        assert len(files(place, ".quorate")) <= 3
+
+        node.call("SET", FIRST, 1)
+        eventually(lambda: len(files(place, ".quorate")) >= 3, "the base backup is replaced", timeout=60)
+        ship(*nodes)
+    assert "whole: 2 keys" in run("restore", place)[1]
+
+
+def test_an_idle_log_with_a_wrong_time_is_reported(tmp_path):
+    place = tmp_path / "backups"
+    with ClockCluster(tmp_path, [*SLOW_ELECTIONS, *TWO_LOGS]) as cluster:
+        nodes = saving(cluster, place, 3)
+        node = nodes[0]
+        wait_for_two_logs(node)
+        ship(*nodes)
+
+        # The error is too small to show against the present, and the name of the file has it too.
+        shift(nodes, 25)
+        eventually(lambda: all(other.call("QUORATE", "BACKUP", "TIME")[0] / 1000 > time.time() + 24 for other in nodes), "the clocks are ahead")
+        before = set(files(place, ".shard1."))
+        node.call("SET", SECOND, 1)
+        moment = now()
+        eventually(lambda: set(files(place, ".shard1.")) - before, "the write is shipped", timeout=60)
+        shift(nodes, -HOUR)
+        eventually(lambda: any(".shard1." in path.name for path in files(place, ".setback")), "the step is recorded", timeout=60)
+
+    code, text = run("restore", place, "--time", moment)
+    assert code == 0 and (text.startswith("whole: 1 keys") or "shard 1 is restored without its entry" in text), text
 
 
 def test_nothing_expires_from_a_location_that_was_not_checked(make_cluster):

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_env::calendar::stamp;
+use quorate_env::calendar::{stamp, stamp_ms};
 use quorate_replica::backup::log_archive::{Name, position_in};
 
 use crate::listing::{Listing, Sizes};
@@ -88,9 +88,12 @@ impl BaseBackup {
     /// location.
     pub(crate) fn is_outdated(&self, now_ms: u64, largest_bytes: u64) -> bool {
         let is_old = self.name().time <= stamp(now_ms.saturating_sub(BASE_AGE_MAX_MS));
-        // A backup that a wrong clock has dated would never become old.
-        let is_misdated = self.name().time > stamp(now_ms + BASE_AGE_MAX_MS);
-        is_old || is_misdated || self.log_bytes >= LOG_BYTES_MIN.max(self.bytes.max(largest_bytes) * 2)
+        is_old || self.log_bytes >= LOG_BYTES_MIN.max(self.bytes.max(largest_bytes) * 2)
+    }
+
+    /// Whether a wrong clock has dated this backup, so that it would never become old.
+    pub(crate) fn is_misdated(&self, now_ms: u64) -> bool {
+        self.name().time > stamp(now_ms + BASE_AGE_MAX_MS)
     }
 
     /// Describes the first gap in the log after this backup, if there is one. `written` has the last entry
@@ -146,10 +149,17 @@ pub(crate) fn start_of(shard: usize, cluster: &str) -> Name {
     Name { shard, cluster: cluster.to_owned(), ..Name::default() }
 }
 
+/// The time in the name of a new base backup at the index `last`. `previous` is the highest name so far.
+///
+/// Names at the same index are ordered by time. A new backup must be the newest even if the clock has gone
+/// back. Otherwise restores would ignore it, and the reason for it would remain.
+pub(crate) fn time_of_new_base(last: u64, now_ms: u64, previous: Option<&Name>) -> String {
+    let previous_ms = previous.filter(|name| name.last == last).and_then(|name| stamp_ms(&name.time));
+    stamp(previous_ms.filter(|ms| *ms > now_ms).map_or(now_ms, |ms| ms + 1000))
+}
+
 #[cfg(test)]
 mod tests {
-    use quorate_env::calendar::stamp_ms;
-
     use super::*;
 
     /// Prefixes `1.c.` to names that have no time and cluster ID.
@@ -196,6 +206,15 @@ mod tests {
     }
 
     #[test]
+    fn a_new_base_is_the_newest_after_the_clock_has_gone_back() {
+        let previous = Name::parse("2026-12-21-10-15-30.c.5-1.quorate");
+        let time = |last, now| time_of_new_base(last, stamp_ms(now).unwrap(), previous.as_ref());
+        assert_eq!(time(5, "2026-12-18-10-15-30"), "2026-12-21-10-15-31");
+        assert_eq!(time(6, "2026-12-18-10-15-30"), "2026-12-18-10-15-30");
+        assert_eq!(time(5, "2026-12-22-10-15-30"), "2026-12-22-10-15-30");
+    }
+
+    #[test]
     fn a_base_is_due_each_day_or_when_the_log_has_outgrown_it() {
         let time = "2026-12-18-10-15-30";
         let is_due = |log_bytes, later, largest_bytes| {
@@ -208,7 +227,7 @@ mod tests {
         assert!(!is_due(79 << 20, BASE_AGE_MAX_MS - 1000, 0));
         let files = [(format!("{time}.c.5-1.quorate"), 1)];
         let misdated = BaseBackup::newest(&Listing::from_files(&files, None)).unwrap();
-        assert!(misdated.is_outdated(stamp_ms(time).unwrap() - 2 * BASE_AGE_MAX_MS, 0));
+        assert!(misdated.is_misdated(stamp_ms(time).unwrap() - 2 * BASE_AGE_MAX_MS));
         assert!(is_due(80 << 20, 0, 0) && is_due(0, BASE_AGE_MAX_MS, 0));
         assert!(!is_due(199 << 20, 0, 100 << 20) && is_due(200 << 20, 0, 100 << 20), "after a mass deletion");
     }

@@ -2,9 +2,11 @@
 //!
 //! Both are standard formats with their own tools, so a backup can be unpacked without Quorate.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::str::FromStr;
 
 use age::stream::StreamWriter;
@@ -139,8 +141,40 @@ fn decrypt(packed: impl Read + 'static, keys: &[PathBuf]) -> anyhow::Result<Box<
     Ok(Box::new(opened.with_context(|| format!("no key in {} decrypts it", files.join(" or ")))?))
 }
 
+/// A reader that keeps its error, which the decoders do not distinguish from damage.
+struct Download<R> {
+    reader: R,
+    failure: Rc<Cell<Option<io::Error>>>,
+}
+
+impl<R: Read> Read for Download<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.reader.read(buffer).map_err(|error| {
+            let kind = error.kind();
+            if kind != io::ErrorKind::Interrupted {
+                self.failure.set(Some(error));
+            }
+            kind.into()
+        })
+    }
+}
+
 /// Decrypts and decompresses `packed` into `out`. `keys` are the paths of age identity files.
 pub(crate) fn unpack(
+    packed: impl Read + 'static,
+    packing: Packing,
+    keys: &[PathBuf],
+    out: &mut impl Write,
+) -> anyhow::Result<()> {
+    let failure = Rc::new(Cell::new(None));
+    let download = Download { reader: packed, failure: Rc::clone(&failure) };
+    decode(download, packing, keys, out).map_err(|error| match failure.take() {
+        Some(failure) => anyhow::Error::from(failure).context("it cannot be read"),
+        None => error,
+    })
+}
+
+fn decode(
     packed: impl Read + 'static,
     packing: Packing,
     keys: &[PathBuf],
@@ -204,6 +238,18 @@ mod tests {
             "{message}"
         );
         assert!(Recipients::parse(["age1x"]).is_err());
+    }
+
+    #[test]
+    fn a_failed_download_is_not_reported_as_damage() {
+        struct Unavailable;
+        impl Read for Unavailable {
+            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+                Err(io::Error::other("503"))
+            }
+        }
+        let error = unpack(Unavailable, Recipients::default().packing(), &[], &mut Vec::new()).unwrap_err();
+        assert_eq!(format!("{error:#}"), "it cannot be read: 503");
     }
 
     #[test]

@@ -29,8 +29,8 @@ pub(crate) enum Policy {
     /// This many base backups, with their log.
     Count(usize),
     /// Every moment of the last `window_ms`, and a base backup for each of `days` earlier days. At least as
-    /// many base backups keep their log.
-    Age { window_ms: u64, days: usize },
+    /// many base backups keep their log. With `--keep`, that holds even if space is short.
+    Age { window_ms: u64, days: usize, is_from_keep: bool },
 }
 
 impl Policy {
@@ -42,7 +42,9 @@ impl Policy {
         const DAYS_MAX: usize = 36_500;
         match keep {
             None => Self::All,
-            Some(days) if follows => Self::Age { window_ms: days.min(DAYS_MAX) as u64 * DAY_MS, days },
+            Some(days) if follows => {
+                Self::Age { window_ms: days.min(DAYS_MAX) as u64 * DAY_MS, days, is_from_keep: true }
+            }
             Some(count) => Self::Count(count),
         }
     }
@@ -72,13 +74,14 @@ impl Expiry {
                 None => Self::default(),
             },
             Policy::Age { .. } if bases.is_empty() => Self::default(),
-            Policy::Age { window_ms, days } => {
+            Policy::Age { window_ms, days, is_from_keep } => {
                 let daily = daily_backups(&bases, days);
                 let at = |first: usize| Self::before(listing, bases[first], &daily);
                 let due = first_in_window(listing, &bases, now_ms, window_ms, days.max(BASES_MIN));
 
+                let count_min = if is_from_keep { days.max(BASES_MIN) } else { BASES_MIN };
                 // A later first backup frees more space, so a binary search finds the earliest that suffices.
-                let sooner = Vec::from_iter(due..bases.len().saturating_sub(BASES_MIN));
+                let sooner = Vec::from_iter(due..bases.len().saturating_sub(count_min));
                 let first = due + sooner.partition_point(|first| at(*first).bytes(listing) < missing_bytes);
                 debug_assert!(missing_bytes > 0 || first == due, "only a lack of space shortens the window");
                 Self { is_early: first > due, ..at(first) }

@@ -191,7 +191,7 @@ async fn save_base(
     login: &Login,
     addr: &str,
 ) -> anyhow::Result<(Vec<Name>, u64)> {
-    let upload = saver.upload(&mut snapshot, &AtomicBool::new(false), |_| {}).await?;
+    let upload = saver.upload(&mut snapshot, None, &AtomicBool::new(false), |_| {}).await?;
 
     // A connection that was idle during the upload may have been closed.
     let mut source = RemoteSource::connect(login, addr)?;

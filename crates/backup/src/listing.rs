@@ -1,6 +1,6 @@
 //! The contents of a backup location, derived from its file names.
 //!
-//! Besides the files that [`Name`] and [`crate::positions`] describe, a cluster has three kinds of metadata
+//! Besides the files that [`Name`] and [`crate::positions`] describe, a cluster has four kinds of metadata
 //! files:
 //!
 //! - The *head* file names the newest base backup and the newest log file of each shard, one per line. It
@@ -10,6 +10,8 @@
 //!   format does not reveal.
 //! - An empty *start* file names the base backup before which the log has expired. It distinguishes that from
 //!   a loss of files.
+//! - An empty *set-back marker* records that the clock has gone back to its time, after the log of a shard
+//!   was shipped up to its index. An idle log has no other trace of that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, io};
@@ -21,6 +23,7 @@ use crate::store::Store;
 
 const HEAD: &str = ".head";
 const START: &str = ".start";
+const SET_BACK: &str = ".setback";
 const HEAD_BYTES_MAX: u64 = 1 << 20;
 /// The head file is read after the listing and may name a newer file. In that case the location is listed
 /// again, up to this many times.
@@ -77,6 +80,8 @@ pub(crate) struct Listing {
     pub(crate) keys: Vec<KeyMarker>,
     /// The base backups that the start files name, without their packing.
     pub(crate) log_starts: Vec<Name>,
+    /// The shard, position and time of each set-back marker.
+    pub(crate) set_backs: Vec<Name>,
     /// Files that a head file names, but that are gone and not superseded by a newer file.
     pub(crate) missing: Vec<Name>,
     pub(crate) sizes: Vec<Sizes>,
@@ -150,7 +155,14 @@ impl Listing {
             files.iter().filter_map(|(file, _)| KeyMarker::parse(file)).filter(|key| is_meant(&key.base));
         let starts = files.iter().filter_map(|(file, _)| file.strip_suffix(START));
         let starts = starts.filter_map(|base| Name::parse(&format!("{base}.quorate")).filter(is_meant));
-        Self { files: named.collect(), keys: keys.collect(), log_starts: starts.collect(), ..Self::default() }
+        let set_backs = files.iter().filter_map(|(file, _)| parse_set_back(file).filter(is_meant));
+        Self {
+            files: named.collect(),
+            keys: keys.collect(),
+            set_backs: set_backs.collect(),
+            log_starts: starts.collect(),
+            ..Self::default()
+        }
     }
 
     /// Whether the listing has this file, or another one of its shard that reaches as far. A head file may be
@@ -190,6 +202,19 @@ fn first_existing(store: &Store, names: &[Name]) -> anyhow::Result<Option<Name>>
 /// `TIME.CLUSTER.LAST-TERM.start`
 pub(crate) fn start_name(Name { time, cluster, last, term, .. }: &Name) -> String {
     format!("{time}.{cluster}.{last}-{term}{START}")
+}
+
+/// `TIME.CLUSTER.shardN.LAST-TERM.setback`
+pub(crate) fn set_back_name(Name { time, cluster, shard, last, term, .. }: &Name) -> String {
+    format!("{time}.{cluster}.shard{shard}.{last}-{term}{SET_BACK}")
+}
+
+fn parse_set_back(file: &str) -> Option<Name> {
+    let [time, cluster, shard, end] = file.strip_suffix(SET_BACK)?.split('.').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let shard = shard.strip_prefix("shard")?.parse().ok()?;
+    Some(Name { shard, ..Name::parse(&format!("{time}.{cluster}.{end}.quorate"))? })
 }
 
 fn head_name(store: &Store, cluster: &str) -> String {

@@ -75,7 +75,7 @@ fn open_archive(
     options: &ReadOptions,
 ) -> anyhow::Result<RecoverySource> {
     let store = Store::open(place, options.credentials)?;
-    let Listing { files, missing, log_starts, mut heads, .. } =
+    let Listing { files, missing, log_starts, mut heads, mut set_backs, .. } =
         Listing::read(&store, one.as_ref().map(|one| &*one.cluster))?;
 
     // The missing files count too, so that a restore fails instead of silently ending before them.
@@ -87,7 +87,9 @@ fn open_archive(
 
     let log_start = log_starts.into_iter().filter(|start| start.cluster == names[0].cluster).max();
     heads.retain(|name| name.cluster == names[0].cluster);
+    set_backs.retain(|name| name.cluster == one.as_ref().unwrap_or(&names[0]).cluster);
     let found = BackupFiles {
+        set_backs,
         heads,
         store,
         location: place.to_owned(),
@@ -187,6 +189,7 @@ struct BackupFiles {
     missing: Vec<Name>,
     /// The files that the head file names.
     heads: Vec<Name>,
+    set_backs: Vec<Name>,
     log_start: Option<Name>,
     keys: Vec<PathBuf>,
     /// The unpacked copies of the most recently opened log file and base backup.
@@ -237,6 +240,10 @@ impl ArchiveStore for BackupFiles {
 
     fn log_start(&self) -> Option<Name> {
         self.log_start.clone()
+    }
+
+    fn set_backs(&self) -> &[Name] {
+        &self.set_backs
     }
 
     fn has_unfinished_upload(&self) -> bool {

@@ -11,6 +11,7 @@ use quorate_replica::backup::BackupVerifier;
 use quorate_replica::backup::log_archive::{self, Name, Packing};
 use quorate_replica::backup::position::PositionId;
 
+use crate::chain::time_of_new_base;
 use crate::cluster_clock::ClusterClock;
 use crate::compression::Recipients;
 use crate::expiry::Policy;
@@ -56,10 +57,12 @@ impl Saver {
         matches!(self.store, Store::Memory(_))
     }
 
-    /// Uploads a snapshot. Calls `begun` with [`Upload::positions`] as soon as they are known.
+    /// Uploads a snapshot. Calls `begun` with [`Upload::positions`] as soon as they are known. The
+    /// name of the backup sorts after `previous`.
     pub(crate) async fn upload(
         &self,
         snapshot: &mut impl Snapshot,
+        previous: Option<&Name>,
         is_cancelled: &AtomicBool,
         begun: impl FnOnce(&[Name]),
     ) -> anyhow::Result<Upload<'_>> {
@@ -70,8 +73,8 @@ impl Saver {
 
         let (last, term) = info.last;
         let packing = self.recipients.packing();
-        let name =
-            Name { last, term, time: stamp(taken_ms), cluster: info.cluster, packing, ..Name::default() };
+        let time = time_of_new_base(last, taken_ms, previous);
+        let name = Name { last, term, time, cluster: info.cluster, packing, ..Name::default() };
         self.write_key_marker(&name)?;
         let mut file = self.recipients.pack(self.store.create(&name.to_string(), info.bytes)?)?;
 

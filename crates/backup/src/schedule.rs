@@ -100,9 +100,11 @@ struct Settings {
 /// The retention policy. `backup-keep` takes precedence over `backup-window` and `backup-days`.
 fn policy_of(config: &Config) -> Policy {
     match config.backup_keep() {
-        None => {
-            Policy::Age { window_ms: config.backup_window().as_millis() as u64, days: config.backup_days() }
-        }
+        None => Policy::Age {
+            window_ms: config.backup_window().as_millis() as u64,
+            days: config.backup_days(),
+            is_from_keep: false,
+        },
         Some(0) => Policy::All,
         Some(keep) => Policy::Count(keep.max(2)),
     }

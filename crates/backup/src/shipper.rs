@@ -15,7 +15,7 @@ mod check;
 mod log;
 mod resume;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -106,6 +106,10 @@ struct Shipper<'scope, 'env> {
     cursors: Vec<ShardCursor>,
     /// The newest published base backup.
     base: Option<BaseBackup>,
+    /// The highest name of a base backup, including the truncated ones and those that only a key marker has.
+    highest_base: Option<Name>,
+    /// The shard and the index of each set-back marker in the location.
+    set_backs: BTreeSet<(usize, u64)>,
     /// The size of the largest base backup at the last check.
     largest_base_bytes: u64,
     /// The current state cannot be restored until a new base backup is published.
@@ -148,6 +152,8 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             cluster,
             cursors: Vec::new(),
             base: None,
+            highest_base: None,
+            set_backs: BTreeSet::new(),
             largest_base_bytes: 0,
             needs_base: false,
             earliest_ms: 0,

@@ -89,6 +89,8 @@ pub(crate) struct RemoteSource<'a> {
     /// False if the node runs a release without sharding. `None` until it was asked.
     supports_shards: Option<bool>,
     connected_at: Instant,
+    /// When the node has last reported how long ago it was up to date.
+    age_reported_at: Instant,
 }
 
 impl<'a> RemoteSource<'a> {
@@ -100,6 +102,7 @@ impl<'a> RemoteSource<'a> {
             connection,
             supports_shards: None,
             connected_at: Instant::now(),
+            age_reported_at: Instant::now(),
         })
     }
 
@@ -155,7 +158,12 @@ impl Source for RemoteSource<'_> {
         let number = |value: &Value| u64::try_from(value.as_int()?).ok();
         clock.set(number(time).context("the node did not report its time")?);
 
-        let is_current = number(age).is_some_and(|ms| Duration::from_millis(ms) < CONTACT_TIMEOUT);
+        // The node reports no age while a new shard elects its first leader.
+        let age = number(age).map(Duration::from_millis);
+        if age.is_some() {
+            self.age_reported_at = Instant::now();
+        }
+        let is_current = age.unwrap_or_else(|| self.age_reported_at.elapsed()) < CONTACT_TIMEOUT;
         ensure!(
             is_current || self.connected_at.elapsed() < CONTACT_TIMEOUT,
             "the node {} has not reached a quorum for {} seconds, and may lack acknowledged writes",

@@ -6,8 +6,8 @@ use quorate_env::calendar::{stamp, utc};
 use quorate_replica::backup::log_archive::Name;
 
 use super::{Expiry, Policy};
-use crate::chain::BaseBackup;
-use crate::listing::{Listing, start_name};
+use crate::chain::{BaseBackup, is_log};
+use crate::listing::{Listing, set_back_name, start_name};
 use crate::positions;
 use crate::progress::WarningKind;
 use crate::saver::Saver;
@@ -56,6 +56,12 @@ impl Saver {
         for marker in listing.keys.iter().filter(|marker| marker.base < first) {
             self.store.remove(&marker.to_string())?;
         }
+        for marker in &listing.set_backs {
+            let oldest_log = listing.files.keys().find(|name| is_log(name) && name.shard == marker.shard);
+            if oldest_log.is_none_or(|log| log.first > Some(marker.last)) {
+                self.store.remove(&set_back_name(marker))?;
+            }
+        }
         self.record_start(listing, &first)
     }
 
@@ -91,9 +97,8 @@ impl Saver {
     /// warned.
     fn check_space(&self, listing: &Listing) -> u64 {
         let Some((free, capacity)) = self.store.space() else { return 0 };
-        if !matches!(self.policy, Policy::Age { .. }) {
-            return 0;
-        }
+        let Policy::Age { is_from_keep, .. } = self.policy else { return 0 };
+        let setting = if is_from_keep { "--keep" } else { "backup-window" };
 
         let base_bytes = BaseBackup::newest(listing).map_or(0, |base| base.bytes);
         let reserve = 2 * base_bytes + RESERVE_BYTES_MAX.min(capacity / 5);
@@ -110,7 +115,7 @@ impl Saver {
             let since = stats.window.map(|window| format!(" The window begins at {}.", utc(window.since_ms)));
             format!(
                 "the backup location {} has {} MB free. Below {} MB, the oldest log is removed although \
-                 backup-window covers it.{} Add space, or lower backup-window",
+                 {setting} covers it.{} Add space, or lower {setting}",
                 self.store.display_path(""),
                 free >> 20,
                 reserve >> 20,

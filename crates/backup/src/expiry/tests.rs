@@ -5,7 +5,7 @@ use crate::window::RestorableWindow;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
-const DEFAULT: Policy = Policy::Age { window_ms: DAY_MS, days: 14 };
+const DEFAULT: Policy = Policy::Age { window_ms: DAY_MS, days: 14, is_from_keep: false };
 
 /// Prefixes `1.c.` to names that have no time and cluster ID.
 fn expired(files: &str, keep: usize) -> Vec<String> {
@@ -121,7 +121,7 @@ fn a_lack_of_space_shortens_the_window_and_keeps_the_daily_backups() {
 #[test]
 fn without_days_only_the_window_stays() {
     let mut location = Location::new();
-    let policy = Policy::Age { window_ms: 60_000, days: 0 };
+    let policy = Policy::Age { window_ms: 60_000, days: 0, is_from_keep: false };
     (0..100).for_each(|_| drop(location.step(10_000, policy, 0)));
     let window = location.window();
     assert_eq!(window.oldest_ms, window.since_ms);
@@ -132,6 +132,13 @@ fn without_days_only_the_window_stays() {
 fn a_log_that_expires_early_is_caught() {
     let _bug = quorate_inject::inject(Some(quorate_inject::Bug::BackupsExpireEarly));
     assert!(!covers_last_day(17 * 60_000));
+}
+
+#[test]
+fn a_lack_of_space_leaves_the_base_backups_of_keep() {
+    let mut location = Location::new();
+    (0..20).for_each(|_| drop(location.step(1000, Policy::of_command(Some(5), true), u64::MAX)));
+    assert_eq!(location.window().base_backups, 5);
 }
 
 #[test]

@@ -114,11 +114,15 @@ impl Shipper<'_, '_> {
             return true;
         }
         let Some(base) = &self.base else { return false };
+        let now_ms = self.saver.clock.now_ms();
 
         // Without a later entry, a new base backup would have the same contents.
-        let is_outdated =
-            base.log_bytes > 0 && base.is_outdated(self.saver.clock.now_ms(), self.largest_base_bytes);
-        is_outdated || source.base_requested_at() >= Some(base.name().last)
+        let is_outdated = base.log_bytes > 0 && base.is_outdated(now_ms, self.largest_base_bytes);
+        // Without a later entry in shard 0, it would be misdated too.
+        let shipped = self.cursors.first().and_then(|cursor| cursor.end.as_ref());
+        let can_correct_date =
+            base.is_misdated(now_ms) && shipped.is_some_and(|end| end.last > base.name().last);
+        is_outdated || can_correct_date || source.base_requested_at() >= Some(base.name().last)
     }
 
     fn begin_upload(&mut self, source: &mut impl Source) -> anyhow::Result<()> {
@@ -126,6 +130,7 @@ impl Shipper<'_, '_> {
         let saver = self.saver;
         let is_cancelled = self.is_cancelled;
         let mut snapshot = source.snapshot();
+        let previous = self.highest_base.clone();
         let (sender, begun) = mpsc::channel();
         let shipper = thread::current();
 
@@ -134,7 +139,7 @@ impl Shipper<'_, '_> {
                 let _ = sender.send(positions.to_vec());
                 shipper.unpark();
             };
-            let upload = saver.upload(&mut snapshot, is_cancelled, report_positions).await;
+            let upload = saver.upload(&mut snapshot, previous.as_ref(), is_cancelled, report_positions).await;
 
             // The shipper may wake before this thread has ended. The closed channel tells it the result is
             // due.
@@ -168,6 +173,7 @@ impl Shipper<'_, '_> {
         self.retry = None;
         self.saver.progress.warn(WarningKind::Base, None);
         self.sizes.insert(positions[0].clone(), bytes);
+        self.highest_base = Some(positions[0].clone());
         self.base = Some(BaseBackup { positions, bytes, log_bytes: 0 });
         self.is_head_stale = true;
 

@@ -105,6 +105,10 @@ impl<'scope> Shipper<'scope, '_> {
     /// broken. `written` has the last entry of each shard that the listing must reach.
     pub(super) fn check_listing(&mut self, mut listing: Listing, written: &[u64]) {
         self.schedule_check(&listing);
+        self.set_backs.extend(listing.set_backs.iter().map(|marker| (marker.shard, marker.last)));
+
+        let begun = listing.keys.iter().map(|marker| &marker.base);
+        self.highest_base = listing.files.keys().filter(|name| name.is_backup()).chain(begun).max().cloned();
         self.drop_truncated_files(&mut listing, written);
 
         let bases = listing.files.iter().filter(|(name, _)| name.is_backup());

@@ -2,18 +2,21 @@
 
 use anyhow::ensure;
 use quorate_env::Instant;
+use quorate_env::calendar::stamp;
 use quorate_replica::backup::log_archive::{self, LastEntry, Name};
 use quorate_replica::backup::position::PositionId;
 
 use super::{ShardCursor, Shipper};
 use crate::chain::{BaseBackup, is_log};
 use crate::history::{Relation, compare};
-use crate::listing::write_head;
+use crate::listing::{set_back_name, write_head};
 use crate::positions::{self, Position};
 use crate::source::Source;
 
 /// A reply of this size indicates that the node has more entries to send.
 const BACKLOG_BYTES: usize = 512 << 10;
+/// A smaller step back of the clock is not recorded, because two shippers may differ by that much.
+const SET_BACK_MS_MIN: u64 = 2000;
 
 /// Checks that the shipped position `from` is still in the node's history.
 ///
@@ -108,6 +111,8 @@ impl Shipper<'_, '_> {
     ///
     /// After an error the cursors are unusable. The next shipper resumes from the files in the location.
     pub(super) fn write_logs(&mut self) -> anyhow::Result<()> {
+        self.record_set_backs()?;
+
         for cursor in &mut self.cursors {
             let last = cursor.last.take();
             let (Some(end), Some(last)) = (&mut cursor.end, last) else { continue };
@@ -131,6 +136,19 @@ impl Shipper<'_, '_> {
         self.saver.progress.update(|stats| stats.shipped = shipped);
         if let Some(complete_ms) = self.log_complete_ms() {
             self.report_complete(complete_ms);
+        }
+        Ok(())
+    }
+
+    /// Writes a set-back marker for each shard whose last log file is dated after the present.
+    fn record_set_backs(&mut self) -> anyhow::Result<()> {
+        let now_ms = self.saver.clock.now_ms();
+        let future = stamp(now_ms + SET_BACK_MS_MIN);
+
+        for end in self.cursors.iter().filter_map(|cursor| cursor.end.as_ref()) {
+            if is_log(end) && end.time > future && self.set_backs.insert((end.shard, end.last)) {
+                self.saver.store.put(&set_back_name(&Name { time: stamp(now_ms), ..end.clone() }), b"")?;
+            }
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
 use quorate_env::Env;
+use quorate_env::calendar::stamp_ms;
 use quorate_inject::inject;
 use quorate_keyspace::SHARDS_MAX;
 use quorate_keyspace::batch::BatchReader;
@@ -242,6 +243,11 @@ pub trait ArchiveStore {
     fn log_start(&self) -> Option<Name> {
         None
     }
+    /// Each of these records that the clock has gone back to `time`, after the log of `shard` had reached
+    /// `last`.
+    fn set_backs(&self) -> &[Name] {
+        &[]
+    }
     /// Whether there are log files that are newer than the head file, which is written after those of all
     /// shards.
     fn has_unfinished_upload(&self) -> bool {
@@ -393,6 +399,12 @@ impl Archive {
     /// Whether the newest log files of some shards may be missing, because their upload has not finished.
     pub(crate) fn has_unfinished_upload(&self) -> bool {
         self.files.has_unfinished_upload()
+    }
+
+    /// The earliest time to which the clock is known to have gone back after an entry was shipped.
+    pub(crate) fn set_back_after(&self, shard: usize, index: u64) -> Option<u64> {
+        let later = self.files.set_backs().iter().filter(|it| it.shard == shard && it.last >= index);
+        later.filter_map(|it| stamp_ms(&it.time)).min()
     }
 
     /// The log files that have an entry or later ones, sorted by last index.

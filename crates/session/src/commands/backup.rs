@@ -75,10 +75,12 @@ pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec
             Ok(())
         }
         [word] if word.eq_ignore_ascii_case(b"time") => {
+            // `read_age` ignores a shard that has never been up to date.
+            let knows_all = node.cluster.groups().iter().all(|group| group.read_age().is_some());
             connection.reply(&mut |reply| {
                 reply.array(2);
                 reply.int(node.now_ms().cast_signed());
-                match node.cluster.read_age() {
+                match node.cluster.read_age().filter(|_| knows_all) {
                     Some(age) => reply.int(age.as_millis() as i64),
                     None => reply.null(),
                 }

@@ -357,7 +357,8 @@ fn remark_on_ends(
         let text = "the newest log files are from an upload that has not finished, so the logs of some \
                     shards may end earlier than the others"
             .to_owned();
-        shards.remarks.push(if is_time { Remark::Omission(text) } else { Remark::Note(text) });
+        let is_newest = target == RecoveryTarget::Newest;
+        shards.remarks.push(if is_newest { Remark::Note(text) } else { Remark::Omission(text) });
     }
     Ok(())
 }

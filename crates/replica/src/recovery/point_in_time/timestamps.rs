@@ -42,7 +42,7 @@ pub(super) struct Survey {
     pub(super) first: Option<Stamp>,
     /// Its timestamp is later than the file that has it, or than the present. So its clock was ahead.
     pub(super) is_ahead: bool,
-    /// A later entry has an earlier timestamp.
+    /// A later entry has an earlier timestamp, or the shipper has seen the clock go back to an earlier time.
     pub(super) is_set_back: bool,
     /// If the timestamps go back to the target time: the last entry before they pass it again.
     pub(super) returns_until: Option<u64>,
@@ -121,6 +121,11 @@ impl Timestamps {
             }
             ControlFlow::Continue(())
         });
+
+        if let (Some(first), StoredLog::Archive(archive, shard)) = (survey.first, &self.stored) {
+            let set_back_ms = archive.set_back_after(*shard, first.index);
+            survey.is_set_back |= set_back_ms.is_some_and(|ms| ms + CLOCK_SKEW_MS < first.time_ms);
+        }
         Survey { error: scanned.err(), ..survey }
     }
 
