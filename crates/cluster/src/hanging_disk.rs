@@ -2,7 +2,8 @@
 //!
 //! The other voters can commit without the leader's disk, so Raft keeps such a leader. It would hold every
 //! further entry in memory, send none to learners under `everysec`, and leave no failure to spare. The node
-//! therefore warns, and gives up its leaderships.
+//! therefore warns, and gives up its leaderships if the other voters can elect a leader without it. Its own
+//! vote would need an fsync.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,6 +15,10 @@ use crate::membership::Cluster;
 
 /// The time that a slow disk may need for a small fsync, including the period of `everysec`.
 const SYNC_TIME_MAX: Duration = Duration::from_secs(8);
+/// This long before that time ends, the node no longer offers to lead or to vote for a successor. The disks
+/// of all nodes may hang together, as on shared storage, and those nodes must not replace a leader that
+/// serves.
+const SUSPECT_TIME: Duration = Duration::from_secs(5);
 /// The further time for each byte: a slow disk writes 10 MB/s.
 const NS_PER_BYTE: u64 = 100;
 
@@ -41,6 +46,11 @@ impl SyncProgress {
         let (_, deadline) = self.waiting.get_or_insert((unsynced.start, now + allowed));
         now > *deadline
     }
+
+    /// Whether the disk may be about to hang, as of the last call of [`Self::hangs`].
+    fn is_suspect(&self, now: Instant) -> bool {
+        self.waiting.is_some_and(|(_, deadline)| now + SUSPECT_TIME > deadline)
+    }
 }
 
 impl Cluster {
@@ -49,6 +59,7 @@ impl Cluster {
         inject!(HangingDiskKeepsLeading => return);
 
         let hangs = progress.hangs(self.consensus().log().unsynced(), Instant::now());
+        self.health().set_disk_suspect(progress.is_suspect(Instant::now()));
         if self.health().set_disk_hangs(hangs) == hangs {
             return;
         }

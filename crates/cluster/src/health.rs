@@ -69,6 +69,8 @@ pub(crate) struct Health {
     skip_drain: Notify,
     /// An fsync of this node's log does not complete.
     disk_hangs: AtomicBool,
+    /// Such an fsync is late.
+    is_disk_suspect: AtomicBool,
     /// Too few voters have free disk space.
     is_full: AtomicBool,
     /// The bytes of deletions that this node may still log, until the next check of the disks.
@@ -86,6 +88,14 @@ impl Health {
 
     pub(crate) fn disk_hangs(&self) -> bool {
         self.disk_hangs.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_disk_suspect(&self) -> bool {
+        self.is_disk_suspect.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_disk_suspect(&self, is_suspect: bool) {
+        self.is_disk_suspect.store(is_suspect, Ordering::Relaxed);
     }
 
     /// Returns the previous value.

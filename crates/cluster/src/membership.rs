@@ -387,7 +387,7 @@ impl ClusterHandler for Inner {
 
     fn would_lead(&self) -> bool {
         self.health.is_serving()
-            && !self.health.disk_hangs()
+            && !self.health.is_disk_suspect()
             && !self.consensus().identity().is_witness()
             && !self.prefs().drained.contains(&self.consensus().identity().node_id())
             && !self.consensus().disk_space().is_some_and(|room| room.is_short)

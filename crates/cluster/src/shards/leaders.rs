@@ -95,6 +95,10 @@ impl Cluster {
             async move { (fitness(shard, view, id).await, id) }
         };
         let answers = join_all(view.voters.iter().filter(can_succeed).map(ask)).await;
+        if self.health().disk_hangs() && !can_elect_alone(shard, &view, &answers) {
+            return;
+        }
+
         let best = answers.iter().map(|(fitness, _)| *fitness).fold(Some(least), Option::max);
         let fittest: Vec<_> =
             answers.iter().filter(|(fitness, _)| *fitness == best).map(|(_, id)| *id).collect();
@@ -103,6 +107,18 @@ impl Cluster {
             transfer(shard, to).await;
         }
     }
+}
+
+/// Whether the other voters can elect a leader without this node. `answers` are those of the possible
+/// successors. One that is unwilling may have a hanging disk too.
+fn can_elect_alone(shard: &Consensus, view: &RaftView, answers: &[(Option<LeaderFitness>, NodeId)]) -> bool {
+    let willing = answers.iter().filter(|(fitness, _)| *fitness > Some(LeaderFitness::Unwilling)).count();
+    let is_live_witness = |id: &&NodeId| {
+        view.is_witness(**id)
+            && Some(**id) != view.leader
+            && shard.has_heard(**id, crate::failure_detector::MEMBER_TIMEOUT)
+    };
+    2 * (willing + view.voters.iter().filter(is_live_witness).count()) > view.voters.len()
 }
 
 /// A voter's fitness to lead, or `None` if it is lagging or unreachable.

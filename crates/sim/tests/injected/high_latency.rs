@@ -63,6 +63,24 @@ fn leader_with_a_stalled_disk(seed: u64) -> Vec<Violation> {
     lab.write_on_each(&[a, b], "r")
 }
 
+/// The vote of the leader would need an fsync, so no successor could be elected.
+#[test]
+fn a_leader_with_a_stalled_disk_stays_while_another_voter_is_down() {
+    let mut lab = Lab::new(0, 3, Settings::default().with("appendfsync", "everysec"));
+    let [leader, other, gone] = lab.roles()[..] else { unreachable!("three nodes") };
+    lab.run_for(5 * SECOND);
+    lab.c.crash(gone);
+    let machine = lab.c.machine(leader);
+    let profile = DiskProfile { sync: 600 * SECOND..=600 * SECOND, ..DiskProfile::default() };
+    lab.c.world().disk(machine).set_profile(profile);
+    let line = lab.connect(other);
+    assert!(lab.write(line, "before"));
+
+    lab.run_for(15 * SECOND);
+    assert!(lab.c.shards(leader).iter().all(|(view, _)| view.is_leader));
+    assert!(lab.write(line, "after"));
+}
+
 /// Every disk needs two seconds for one value. The leader keeps its term, and serves reads meanwhile.
 fn large_write(seed: u64, settings: Settings) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, settings);
