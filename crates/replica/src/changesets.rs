@@ -51,6 +51,8 @@ struct Segment {
     /// The last read of the file has failed. The file may be the only copy, so it stays until another
     /// arrives.
     is_unreadable: bool,
+    /// The consecutive changesets of that other copy so far. Its source may lack the later ones.
+    fetched: Vec<Changeset>,
 }
 
 impl Segment {
@@ -75,7 +77,8 @@ struct State {
     /// The highest cluster version among the changesets of each region since the node has started.
     levels: BTreeMap<RegionId, u16>,
     has_directory: bool,
-    /// The last failure of a write since the last [`Changesets::flush`].
+    /// The last failure of a write that [`Changesets::flushed`] has not reported. A repetition of the write
+    /// does not clear it, because that may still be in the queue.
     failure: Option<io::Error>,
     /// The last file that was read for each region.
     cache: BTreeMap<RegionId, VecDeque<Changeset>>,
@@ -200,13 +203,16 @@ impl Changesets {
     pub fn insert(&self, changesets: Vec<Changeset>) {
         let mut state = self.state.borrow_mut();
         let Some(group) = state.group else { return };
-        for changeset in changesets {
+        let mut changesets = VecDeque::from(changesets);
+        while let Some(changeset) = changesets.pop_front() {
             let (region, number, bytes) =
                 (changeset.region(), changeset.number(), changeset.bytes().len() as u64);
             let level = state.levels.entry(region).or_default();
             *level = changeset.level().max(*level);
             if let Some((start, _)) = state.segment_with(region, number).filter(|(_, it)| it.is_unreadable) {
-                self.remove_segment(&mut state, group, start);
+                let copy = self.collect_copy(&mut state, group, start, changeset);
+                copy.into_iter().rev().for_each(|changeset| changesets.push_front(changeset));
+                continue;
             }
             let start = match state.segments.range((region, 0)..=(region, number)).next_back() {
                 Some((_, segment)) if segment.last >= number => continue,
@@ -224,6 +230,22 @@ impl Changesets {
             }
         }
         self.added.notify_waiters();
+    }
+
+    /// Adds a changeset to the copy of an unreadable segment. Once the copy reaches the end of the segment,
+    /// removes the segment and returns the copy.
+    fn collect_copy(&self, state: &mut State, group: u64, start: Start, next: Changeset) -> Vec<Changeset> {
+        let segment = state.segments.get_mut(&start).expect("the caller has found it");
+        if segment.fetched.last().is_none_or(|last| last.number() + 1 == next.number()) {
+            segment.fetched.push(next);
+        }
+        if segment.fetched.last().is_none_or(|last| last.number() < segment.last) {
+            return Vec::new();
+        }
+
+        let copy = std::mem::take(&mut segment.fetched);
+        self.remove_segment(state, group, start);
+        copy
     }
 
     fn remove_segment(&self, state: &mut State, group: u64, start @ (region, _): Start) {
@@ -291,8 +313,6 @@ impl Changesets {
         let mut state = self.state.borrow_mut();
         let Some(group) = state.group.filter(|_| !is_injected(Bug::ChangesetsNotFlushed)) else { return };
         self.check_writes(&mut state);
-        // The segments that have failed are written again.
-        state.failure = None;
         for start in Vec::from_iter(
             state.segments.iter().filter(|(_, segment)| segment.written.is_none()).map(|(start, _)| *start),
         ) {
@@ -350,6 +370,7 @@ impl Changesets {
 
         let error = match read {
             Ok(changesets) => {
+                segment.fetched = Vec::new();
                 state.cache.insert(region, changesets);
                 return true;
             }
@@ -391,9 +412,11 @@ impl Changesets {
     pub fn first_missing(&self, region: RegionId, floor: u64) -> u64 {
         let state = self.state.borrow();
         let segments = state.segments.range((region, 0)..=(region, u64::MAX));
-        segments.filter(|(_, segment)| !segment.is_unreadable).fold(floor + 1, |next, (start, segment)| {
-            if start.1 <= next { next.max(segment.last + 1) } else { next }
-        })
+        let available = segments.filter_map(|((_, first), segment)| match segment.is_unreadable {
+            true => Some((segment.fetched.first()?.number(), segment.fetched.last()?.number())),
+            false => Some((*first, segment.last)),
+        });
+        available.fold(floor + 1, |next, (first, last)| if first <= next { next.max(last + 1) } else { next })
     }
 
     /// Resolves when changesets are next added, or the cluster enters or leaves a group.
