@@ -110,9 +110,8 @@ impl State {
     /// passed. `None` unless a majority has responded. `own` is this node's wall clock, in the unit of
     /// `others`.
     fn majority_range(&self, voters: &BTreeSet<NodeId>, now: Instant, own: i64) -> Option<(i64, i64)> {
-        // A sole voter would confirm each step of its own clock.
-        if voters.iter().eq([&self.me]) {
-            return None;
+        if voters.len() == 1 {
+            return self.range_with_sole_voter(now);
         }
 
         let heard = self.others(now).chain([(self.me, own)]);
@@ -122,6 +121,19 @@ impl State {
         let majority = voters.len() / 2 + 1;
         let spare = clocks.len().checked_sub(majority)?;
         Some((clocks[spare], clocks[majority - 1]))
+    }
+
+    /// A sole voter would confirm each step of its own clock, for itself and for its learners. So no other
+    /// clock moves this one ahead. But this one does not pass the log's time unless most of the known clocks
+    /// have.
+    fn range_with_sole_voter(&self, now: Instant) -> Option<(i64, i64)> {
+        let own = extrapolate(self.base, now).cast_signed() - since_boot_ms(now);
+        let mut clocks = Vec::from_iter(self.others(now).map(|(_, clock)| clock).chain([own]));
+        clocks.sort_unstable();
+
+        let reached_by_most = clocks[(clocks.len() - 1) / 2];
+        let is_held_back = reached_by_most < own && self.latest_log_time().is_some();
+        is_held_back.then_some((reached_by_most, own))
     }
 
     /// Switches to the time of the majority if this clock is far from it.
@@ -307,6 +319,20 @@ mod tests {
         }
         let sole_voter = clock_among(&[1], 0);
         assert_eq!(off(&sole_voter, 10, DAY, &[(2, DAY), (3, DAY)]), 0, "it ignores a step");
+    }
+
+    #[test]
+    fn around_a_sole_voter_other_clocks_only_prevent_a_jump() {
+        let with_log = |voter: NodeId, ahead: i64| {
+            let clock = clock_among(&[voter], ahead);
+            at(10, ahead, || clock.record_log_time(LOG, (1_000 * DAY + 10).cast_unsigned()));
+            clock
+        };
+        for wrong in [DAY, -DAY] {
+            assert_eq!(off(&with_log(2, 0), 10, 0, &[(2, wrong)]), 0, "a learner ignores the voter's step");
+            assert_eq!(off(&with_log(1, 0), 10, 0, &[(2, wrong), (3, wrong)]), 0, "the learners are wrong");
+        }
+        assert_eq!(off(&with_log(1, DAY), 10, DAY, &[(2, 0), (3, 0)]), 0, "the voter has started wrong");
     }
 
     #[test]
