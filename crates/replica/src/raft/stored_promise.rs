@@ -21,7 +21,7 @@ pub(super) fn renew(env: &Env, dir: &Path, timing: &Timing) -> io::Result<Instan
     let path = dir.join(FILE);
     let default_ms = Timing::default().silence_after_restart().as_millis() as u64;
     let own_ms = default_ms.max(timing.silence_after_restart().as_millis() as u64);
-    let earlier_ms = read(env, &path).unwrap_or(default_ms);
+    let earlier_ms = read(env, &path)?.unwrap_or(default_ms);
     let earlier_end = Instant::now() + Duration::from_millis(earlier_ms);
 
     if own_ms > earlier_ms {
@@ -49,10 +49,17 @@ fn encode(ms: u64) -> String {
     format!("{ms} {:08x}\n", crc32c::crc32c(&ms.to_le_bytes()))
 }
 
-/// The stored milliseconds, unless the file is missing or damaged.
-fn read(env: &Env, path: &Path) -> Option<u64> {
-    let bytes = env.disk.read(path, 0, FILE_BYTES_MAX).ok()?;
-    let text = str::from_utf8(&bytes).ok()?;
+/// The stored milliseconds, unless the file is missing or damaged. A failed read is an error, because the
+/// file may have a longer promise.
+fn read(env: &Env, path: &Path) -> io::Result<Option<u64>> {
+    match env.disk.read(path, 0, FILE_BYTES_MAX) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => Ok(decode(&read?)),
+    }
+}
+
+fn decode(bytes: &[u8]) -> Option<u64> {
+    let text = str::from_utf8(bytes).ok()?;
     let ms = text.split_once(' ')?.0.parse().ok()?;
     (text == encode(ms)).then_some(ms)
 }
