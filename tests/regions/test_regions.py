@@ -120,7 +120,7 @@ def test_an_arbiter_lets_the_standby_take_over_and_fences_the_primary(make_clust
         connection.call("AUTH", "other")
 
         def knows_the_lag():
-            return [key for key in connection.call("KEYS", "*}") if int(connection.call("HGET", key, "lag")) < 60_000]
+            return [key for key in connection.call("KEYS", "*}") if int(connection.call("HGET", key, "lag") or 60_000) < 60_000]
 
         eventually(knows_the_lag, "the primary region has a lease")
     with east.connect(timeout=60) as stale:
