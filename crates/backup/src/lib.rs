@@ -156,8 +156,8 @@ pub fn back_up_to(login: &Login, addr: &str, dir: &std::path::Path) -> anyhow::R
 }
 
 /// Starts a new chain if the location has another history. Backups are ordered by index, so in the old chain
-/// a new one could pass for the oldest: a restore would ignore it, and `--keep` would remove it. Returns false
-/// if the location cannot be listed.
+/// a new one could pass for the oldest: a restore would ignore it, and `--keep` would remove it. Returns
+/// false if the location cannot be listed.
 async fn leave_foreign_chain(store: &Store, source: &mut impl Source) -> anyhow::Result<bool> {
     let chain = source.cluster().await?;
     let listing = match Listing::read(store, Some(&chain)) {

@@ -133,8 +133,7 @@ impl Origins {
             _ => (command, args),
         };
         match command.handler {
-            // By name: no property marks the two commands that can write a key of another database.
-            _ if db != DB && !matches!(command.name, "move" | "copy") => None,
+            _ if db != DB && !command.has(Props::CROSSES_DATABASES) => None,
             Handler::Read(_) if command.has(Props::READS_THROUGH) => {
                 keys.any(|key| self.of(key).is_some() && !is_enough(key)).then_some(CacheMode::ReadThrough)
             }

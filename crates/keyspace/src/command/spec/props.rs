@@ -119,6 +119,8 @@ bitflags! {
         /// It changes how the later commands of its connection run, and clients send those without waiting
         /// for its reply.
         const SETS_UP = 1 << 50;
+        /// It can write a key in another database than the selected one.
+        const CROSSES_DATABASES = 1 << 51;
     }
 }
 

@@ -113,7 +113,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note(OWN_LOCKS),
     write(GENERIC, "copy", -3, flags!(WRITE DENYOOM), COPY, Cost::estimated(estimates::copy), keys::copy)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS)), range(2, 0, 1, key_flags!(OW UPDATE))])
-        .props(props!(HEAVY STORES_MUCH COPIES_KEY READS_DATA))
+        .props(props!(HEAVY STORES_MUCH COPIES_KEY READS_DATA CROSSES_DATABASES))
         .since("6.2.0")
         .summary("Copies a value to another key.")
         .arguments(&[
@@ -212,7 +212,7 @@ pub(super) static COMMANDS: &[Command] = &[
         keys::move_key,
     )
     .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
-    .props(props!(STORES_MUCH))
+    .props(props!(STORES_MUCH CROSSES_DATABASES))
     .summary("Moves a key to another database.")
     .arguments(&[key("key", 0), arg("db", "integer")]),
     container(GENERIC, "object", flags!(), OBJECT_SUBCOMMANDS)
