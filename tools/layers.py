@@ -11,7 +11,11 @@ CRATES = Path(__file__).resolve().parent.parent / "crates"
 # From the lowest layer to the highest. A module may import those of its own layer and of lower ones.
 LAYERS = {
     "admin": ["auth history pacing status traces", "metrics", "dashboard", "http"],
-    "cluster": ["config failure_detector placement", "hanging_disk health hot_keys membership monitoring redundancy regions shards timelines upgrade", "disk_space start"],
+    "cluster": [
+        "config failure_detector placement",
+        "hanging_disk health hot_keys membership monitoring redundancy regions shards timelines upgrade",
+        "disk_space start",
+    ],
     "keyspace": ["state", "command", "entry", "psync restore", "lost_writes regions"],
     "replica": [
         "advice client disk_space durable histogram integrity runtime start_progress trace",

@@ -56,7 +56,9 @@ class WallClock:
 def attach_clock(node: Node, seconds: float = 0) -> WallClock:
     """Gives any node a clock of its own from its next start. `clock-step-max` gets its default, unlike in other tests."""
     clock = WallClock(node.folder.with_suffix(".clock"), seconds)
-    node.environment |= clock.environment | {"QUORATE_CLOCK_STEP_MAX": None}
+    # None removes a variable.
+    environment: dict[str, Any] = node.environment
+    environment |= clock.environment | {"QUORATE_CLOCK_STEP_MAX": None}
     return clock
 
 
