@@ -80,14 +80,14 @@ pub(super) fn status(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comm
     reply.bulk(b"failures-to-spare");
     reply
         .int(cx.node.cluster.failures_to_spare(&cx.node.cluster.liveness()).map_or(-1, |spare| spare as i64));
-    reply.bulk(b"warnings");
-    reply.array(warnings.len());
-    warnings.iter().for_each(|warning| reply.bulk(warning.as_bytes()));
     reply.bulk(b"written-origins");
     cx.node.replica.with_keyspace(|k| {
         reply.array(k.origin_prefixes(0).count());
         k.origin_prefixes(0).for_each(|prefix| reply.bulk(prefix));
     });
+    reply.bulk(b"warnings");
+    reply.array(warnings.len());
+    warnings.iter().for_each(|warning| reply.bulk(warning.as_bytes()));
     Ok(())
 }
 
