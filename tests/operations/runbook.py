@@ -31,6 +31,8 @@ PAGES = Path(REPOSITORY) / "docs"
 SERVER = re.compile(r"(sudo (-u \w+ )?)?quorate (server|proxy)\b")
 # An operator repeats these until they show the expected state.
 QUERY = re.compile(r"quorate (status|check)\b|curl |redis-cli .*\b(INFO|QUORATE NODE LIST)\b")
+# The error of a command that has waited in vain for lagging nodes. An operator repeats it, too.
+LAGGING = re.compile(r"nothing was changed: only \d+ of .* lag by less than a second")
 REPORT = re.compile(r"quorate (status|check)\b")
 
 
@@ -77,13 +79,14 @@ class Runbook:
         if SERVER.match(self._peek(fragment).text):
             return str(self.launch(fragment).wait_ready().log())
         command = self.remaining.popleft()
-        deadline = time.monotonic() + (PATIENCE if QUERY.match(command.text) else 0)
+        deadline = time.monotonic() + PATIENCE
         while True:
             real_status, output = self.hosts.execute(self._fill(command.text), self.host)
             if real_status == status and self._is_as_printed(command, output, exact):
                 return output
             printed = "\n".join(command.output or [])
-            assert time.monotonic() < deadline, f"{self.page.name}: $ {command.text}\n{printed}\n--- exited with {real_status}:\n{output}"
+            may_repeat = (QUERY.match(command.text) or LAGGING.search(output)) and time.monotonic() < deadline
+            assert may_repeat, f"{self.page.name}: $ {command.text}\n{printed}\n--- exited with {real_status}:\n{output}"
             time.sleep(0.2)
 
     def section(self, heading: str, exact: bool = False) -> str:

@@ -399,6 +399,8 @@ def region_failure(page):
     fill(east[0])
     page.section("Switchover")
     confirmed(west[0], "SET", "greeting", "confirmed")
+    # The page shows the lag, which east learns from a periodic report of the new leader.
+    eventually(lambda: all(regions(node)["east"]["stored-ms"] is not None for node in east), "east knows its lag")
     for node in east:
         node.stop()
     # The socket buffers of the stopped nodes fill up, so they never get the last write.
