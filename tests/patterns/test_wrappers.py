@@ -118,6 +118,19 @@ def test_a_refused_retry_has_an_unknown_outcome(node, relay, db, how):
     assert db.get("hits") == b"70007"
 
 
+@pytest.mark.parametrize("how", ["command", "transaction"])
+def test_definite_refusals_are_retried_and_stay_definite(node, relay, how):
+    with quorate.Redis(port=relay.port, retry=Retry(NoBackoff(), 3), retry_on_error=[redis.OutOfMemoryError]) as db:
+        db.set("opens the session", 1)
+        node.call("CONFIG", "SET", "maxmemory", 1)
+        try:
+            with pytest.raises(redis.OutOfMemoryError):
+                db.incrby("refused", 7) if how == "command" else db.pipeline().incrby("refused", 7).execute()
+        finally:
+            node.call("CONFIG", "SET", "maxmemory", 0)
+    assert relay.requests.count(b"refused") == 4
+
+
 def fork(work):
     """Runs `work` in a child, which a deadlock ends. Returns a function that waits for the child and returns whether it succeeded."""
     if child := os.fork():

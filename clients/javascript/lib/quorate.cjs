@@ -13,8 +13,8 @@
 //   with an AbortError if its connection breaks.
 // - If the server has forgotten the session, or the session belongs to another user, the client opens a new one and sends the commands
 //   again. The caller gets the error if an earlier attempt may have been executed, or if a later write has been executed.
-// - If a retry fails with CLUSTERDOWN, NOREPLICAS, MISCONF or OOM, the caller gets UNKNOWN, because an earlier attempt may have been
-//   executed.
+// - If a retry fails with CLUSTERDOWN, NOREPLICAS, MISCONF, OOM, OVERLOADED or LOADING, the caller gets UNKNOWN, because an earlier
+//   attempt may have been executed.
 // - `duplicate()` returns a plain Redis. Open another client instead.
 "use strict";
 const { load } = require("./modules.cjs");
@@ -28,7 +28,7 @@ const SESSION_MS = 30 * 60 * 1000;
 /** The server has rejected the session, and has not executed this attempt. */
 const REFUSAL = /^(FORGOTTEN this session|NOPERM this ONCE session belongs to another user)/;
 /** A node can give these errors without looking up the number, so they say nothing about an earlier attempt. */
-const NOT_APPLIED = /^(?:EXECABORT [^:]*: )?(CLUSTERDOWN|NOREPLICAS|MISCONF|OOM) /;
+const NOT_APPLIED = /^(?:EXECABORT [^:]*: )?(CLUSTERDOWN|NOREPLICAS|MISCONF|OOM|OVERLOADED|LOADING) /;
 
 const CHANGES_USER = new Set(["auth", "hello", "reset"]);
 /** These wait for the replies to all numbered commands, because a refused command must be resent in the same connection state. */

@@ -20,8 +20,8 @@ If the server has forgotten a session, or the session belongs to another user, t
 again. The caller gets the error in two cases: an earlier attempt may have been executed, or a later write of the same pipeline has
 been executed.
 
-If a retry fails with CLUSTERDOWN, NOREPLICAS, MISCONF or OOM, the caller gets UNKNOWN, because an earlier attempt may have been
-executed.
+If a reply was lost and the last retry fails with CLUSTERDOWN, NOREPLICAS, MISCONF, OOM or OVERLOADED, the caller gets UNKNOWN, because
+an earlier attempt may have been executed.
 
 A blocking command may wait for longer than the socket timeout, as long as its node answers PING on another connection.
 """

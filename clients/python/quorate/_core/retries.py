@@ -5,7 +5,7 @@ import functools
 import inspect
 import os
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import redis
@@ -60,8 +60,12 @@ class NumberedClient:
     async def _number_command(self, execute: Callable[..., Any], args: Sequence[Any], options: dict[str, Any]) -> Any:
         sessions, name = self._own_sessions(), name_of(args)
         call = Call(sessions) if await self._kind(name) is Kind.WRITE else None
+
+        def attempts() -> Awaitable[Any]:
+            return self._runtime.resolve(execute(*args, once=call, **options))
+
         try:
-            return await self._runtime.resolve(execute(*args, once=call, **options))
+            return await (call.after_retries(attempts) if call else attempts())
         finally:
             if call:
                 call.finish()
@@ -126,7 +130,7 @@ class NumberedPipeline:
         self._call = Call(sessions)
         self._batches = Batches(names, [] if is_plain else [await self._client._kind(name) for name in names], self._call)
         try:
-            replies: list[Any] = await self._runtime.resolve(execute(raise_on_error))
+            replies: list[Any] = await self._call.after_retries(lambda: self._runtime.resolve(execute(raise_on_error)))
             return replies
         finally:
             self._call.finish()

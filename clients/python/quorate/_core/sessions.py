@@ -27,7 +27,7 @@ _PUBLISHES = {"publish", "spublish"}
 # The code alone would also match the errors of scripts and of ACL rules. redis-py removes the word NOPERM from a message.
 _REFUSALS = ("FORGOTTEN this session", "this ONCE session belongs to another user")
 # A node can give these errors without looking up the number, so they say nothing about an earlier attempt.
-_NOT_APPLIED = ("CLUSTERDOWN", "NOREPLICAS", "MISCONF", "OOM")
+_NOT_APPLIED = ("CLUSTERDOWN", "NOREPLICAS", "MISCONF", "OOM", "OVERLOADED")
 
 
 class Kind(enum.Enum):
@@ -68,6 +68,8 @@ class _Reservation:
     session: _Session
     first: int
     sent: int = 0
+    # The attempts of a single command or transaction that are known not to be applied.
+    not_applied: int = 0
 
     def prefix(self, offset: int = 0) -> tuple[str, int, int]:
         return ("ONCE", self.session.token, self.first + offset)
@@ -150,18 +152,28 @@ class Call:
     async def run(self, begin: Callable[[], Awaitable[int]], send: Callable[[tuple[str, int, int]], Awaitable[Any]]) -> Any:
         """Sends one command or one transaction."""
         while True:
-            prefix = (await self.attempt(1, begin)).prefix()
+            reservation = await self.attempt(1, begin)
             try:
-                return await send(prefix)
+                return await send(reservation.prefix())
             except redis.ResponseError as error:
-                if (outcome := self.outcome_of(error)) is not error:
-                    raise outcome from error
+                reservation.not_applied += error_code(error) in _NOT_APPLIED
                 if not (_is_refusal(error) and self.renew()):
                     raise
 
+    async def after_retries(self, attempts: Callable[[], Awaitable[Any]]) -> Any:
+        """Runs redis-py's retry loop, which needs the original errors for `retry_on_error`, and translates the last one."""
+        try:
+            return await attempts()
+        except redis.ResponseError as error:
+            if (outcome := self.outcome_of(error)) is not error:
+                raise outcome from error
+            raise
+
     def outcome_of(self, reply: Any) -> Any:
         """The reply for the caller, who would take "not applied" for the outcome of all attempts."""
-        if self._reservation is None or self._reservation.sent == 1 or (code := error_code(reply)) not in _NOT_APPLIED:
+        if self._reservation is None or (code := error_code(reply)) not in _NOT_APPLIED:
+            return reply
+        if self._reservation.sent in (1, self._reservation.not_applied):
             return reply
         return redis.ResponseError(f"UNKNOWN an earlier attempt may have been applied, and the last one has failed with {code}")
 
