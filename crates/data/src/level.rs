@@ -123,6 +123,9 @@ pub struct Behaviour {
     pub watches_definitions: bool,
     /// A snapshot has the keyspace versions of forks and of changesets, for the replay of lost writes.
     pub saves_fork_versions: bool,
+    /// A takeover among active-active regions sends only the region table. When off, it also sends the users,
+    /// functions and index definitions of its region, which may be outdated.
+    pub takes_over_table_only: bool,
     /// Jobs have UIDs, task names, their own limits and traces. Claims can be repeated and started, results
     /// stay for dependents, and transactions can roll back.
     pub identifies_jobs: bool,
@@ -164,6 +167,10 @@ pub struct Behaviour {
     /// `table.foreach`, `cjson`, `cmsgpack` and results refuse a table that has or has had a key that is
     /// hashed by its address, as `pairs` does.
     pub checks_table_order: bool,
+    /// On every CPU, a script gets the NaNs, remainders and integer conversions of x86-64.
+    pub has_portable_numbers: bool,
+    /// The subscribers of a capture get `LOST` for an expiry or an eviction outside the log of its stream.
+    pub reports_missed_changes: bool,
     /// A saga step that a worker has claimed and released with `SILENT` is still compensated.
     pub compensates_released_steps: bool,
     /// The retry of a ONCE request gets its recorded reply even while memory is short or an origin's queue is
@@ -223,6 +230,7 @@ impl Behaviour {
             notes_reads: level >= 9,
             watches_definitions: level >= 9,
             saves_fork_versions: level >= 9,
+            takes_over_table_only: level >= 9,
             identifies_jobs: eight,
             has_module_types: eight,
             follows_rfc_9535: level >= 9,
@@ -238,6 +246,8 @@ impl Behaviour {
             converts_numbers_as_redis: level >= 9,
             protects_origins: level >= 9,
             checks_table_order: level >= 9,
+            has_portable_numbers: level >= 9,
+            reports_missed_changes: level >= 9,
             compensates_released_steps: level >= 9,
             answers_retries_first: level >= 9,
         }

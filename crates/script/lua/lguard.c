@@ -5,6 +5,10 @@
 #define lguard_c
 #define LUA_CORE
 
+#include <limits.h>
+#include <stdint.h>
+#include <string.h>
+
 #include "lua.h"
 #include "lauxlib.h"
 
@@ -102,14 +106,68 @@ LUA_API int lua_hadaddresses (const void *t) {
 
 
 LUA_API void lua_guardorder (lua_State *L) {
-  G(L)->guarded = GUARDED_ORDER;
+  G(L)->guarded |= GUARDED_ORDER;
 }
 
 
 LUA_API void lua_checkorder (lua_State *L, int idx) {
-  if (G(L)->guarded == GUARDED_ORDER && lua_byaddress(L, idx))
+  if ((G(L)->guarded & GUARDED_ORDER) && lua_byaddress(L, idx))
     luaL_error(L, "the order of a table with tables or functions as keys "
                   "is not the same on every node");
+}
+
+
+#define guardsnumbers(L)	(G(L)->guarded & GUARDED_NUMBERS)
+
+LUA_API void lua_guardnumbers (lua_State *L) {
+  G(L)->guarded |= GUARDED_NUMBERS;
+}
+
+
+LUA_API int lua_guardsnumbers (lua_State *L) {
+  return guardsnumbers(L);
+}
+
+
+/*
+** The first operand that is a NaN, made quiet; without one, a negative NaN.
+** math.rs has the same rule.
+*/
+LUA_API lua_Number lua_nan (lua_State *L, lua_Number r, lua_Number a, lua_Number b) {
+  uint64_t bits = UINT64_C(0xfff8000000000000);
+  if (!guardsnumbers(L)) return r;
+  if (a != a) memcpy(&bits, &a, sizeof(bits));
+  else if (b != b) memcpy(&bits, &b, sizeof(bits));
+  bits |= UINT64_C(1) << 51;
+  memcpy(&r, &bits, sizeof(r));
+  return r;
+}
+
+
+/*
+** The product is stored, so that no compiler fuses it with the subtraction,
+** which would round once instead of twice.
+*/
+lua_Number luaG_unfusedmod (lua_Number a, lua_Number b) {
+  volatile lua_Number product = floor(a / b) * b;
+  return a - product;
+}
+
+
+LUA_API int lua_toint (lua_State *L, lua_Number n) {
+  return !(n >= -0x1p31 && n < 0x1p31) && guardsnumbers(L) ? INT_MIN : (int)n;
+}
+
+
+LUA_API long lua_tolong (lua_State *L, lua_Number n) {
+  return !(n >= -0x1p63 && n < 0x1p63) && guardsnumbers(L) ? LONG_MIN : (long)n;
+}
+
+
+LUA_API unsigned long lua_toulong (lua_State *L, lua_Number n) {
+  if (!guardsnumbers(L)) return (unsigned long)n;
+  if (n >= 0x1p64) return 0;
+  return n >= 0x1p63 ? (unsigned long)n : (unsigned long)lua_tolong(L, n);
 }
 
 

@@ -40,6 +40,26 @@ LUA_API void lua_guardorder (lua_State *L);
 /* raises an error if the order of a table follows from addresses */
 LUA_API void lua_checkorder (lua_State *L, int idx);
 
+/*
+** Where C leaves a result to the CPU, the functions below give that of
+** x86-64 once lua_guardnumbers has switched them on; the guard must be on.
+*/
+LUA_API void lua_guardnumbers (lua_State *L);
+LUA_API int lua_guardsnumbers (lua_State *L);
+
+/* the NaN for an operation on `a' and `b' that has given the NaN `r' */
+LUA_API lua_Number lua_nan (lua_State *L, lua_Number r, lua_Number a, lua_Number b);
+
+/* the result of an operation on `a' and `b' that has given `r' */
+static inline lua_Number lua_result (lua_State *L, lua_Number r, lua_Number a, lua_Number b) {
+  return r == r ? r : lua_nan(L, r, a, b);
+}
+
+/* casts, also of numbers that are out of range */
+LUA_API int lua_toint (lua_State *L, lua_Number n);
+LUA_API long lua_tolong (lua_State *L, lua_Number n);
+LUA_API unsigned long lua_toulong (lua_State *L, lua_Number n);
+
 /* instructions until the next hook: `to' goes on where `from' is */
 LUA_API void lua_movecount (lua_State *from, lua_State *to);
 
@@ -65,7 +85,9 @@ LUA_API void lua_pushclosure (lua_State *L, const void *f);
 
 #ifdef lobject_h
 
-#define GUARDED_ORDER	2	/* the value of `guarded' after lua_guardorder */
+/* bits of `guarded'; another field would change the memory use of released versions */
+#define GUARDED_ORDER	2	/* after lua_guardorder */
+#define GUARDED_NUMBERS	4	/* after lua_guardnumbers */
 
 #define MARK_READONLY	1	/* it cannot be changed */
 #define MARK_SETTLED	2	/* a change is noted */
@@ -74,6 +96,11 @@ LUA_API void lua_pushclosure (lua_State *L, const void *f);
 #define luaG_checkwrite(L,t) \
 	{ if ((t)->marks & (MARK_READONLY | MARK_SETTLED)) luaG_write(L, t); }
 
+/* the operator `%' */
+#define luaG_mod(L,a,b) \
+	((G(L)->guarded & GUARDED_NUMBERS) ? luaG_unfusedmod(a, b) : luai_nummod(a, b))
+
+lua_Number luaG_unfusedmod (lua_Number a, lua_Number b);
 void luaG_write (lua_State *L, Table *t);
 void luaG_work (lua_State *L, size_t n);
 void luaG_comparing (lua_State *L, const TString *l, const TString *r);

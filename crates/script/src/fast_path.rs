@@ -48,6 +48,7 @@ unsafe extern "C" {
     fn lua_hashashpart(table: *const c_void) -> c_int;
     fn lua_hadaddresses(table: *const c_void) -> c_int;
     fn lua_guardorder(state: *mut lua_State);
+    fn lua_guardnumbers(state: *mut lua_State);
 }
 
 /// A command that a fast path has executed, and that the general function must complete.
@@ -75,6 +76,12 @@ pub(super) fn has_had_address_keys(table: &Table) -> bool {
 pub(super) fn guard_table_order(lua: &Lua) -> mlua::Result<()> {
     // SAFETY: the C function only sets a field of the global state.
     unsafe { lua.exec_raw((), |state| lua_guardorder(state)) }
+}
+
+/// Makes Lua's arithmetic and integer conversions give the results of x86-64 on every CPU.
+pub(super) fn guard_numbers(lua: &Lua) -> mlua::Result<()> {
+    // SAFETY: the C function only sets a field of the global state.
+    unsafe { lua.exec_raw((), |state| lua_guardnumbers(state)) }
 }
 
 /// Whether the last garbage collection of the current run has met a weak table.

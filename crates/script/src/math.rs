@@ -46,9 +46,31 @@ impl Drand48 {
     }
 }
 
+/// The NaN that x86-64 makes of operands that are numbers. On ARM it is positive.
+const INVALID: f64 = f64::from_bits(0xfff8 << 48);
+const QUIET_BIT: u64 = 1 << 51;
+
+/// The `result` of a function of one argument, with the NaN of x86-64. The function itself decides what
+/// becomes of an argument that is a NaN.
+fn portable_unary(result: f64, x: f64) -> f64 {
+    if result.is_nan() && !x.is_nan() { INVALID } else { result }
+}
+
+/// The `result` of a function of two arguments, with the NaN of x86-64. `lua_nan` in `lguard.c` has the same
+/// rule.
+fn portable_binary(result: f64, x: f64, y: f64) -> f64 {
+    if !result.is_nan() {
+        return result;
+    }
+    let first_nan = [x, y].into_iter().find(|operand| operand.is_nan()).unwrap_or(INVALID);
+    f64::from_bits(first_nan.to_bits() | QUIET_BIT)
+}
+
 /// The functions that replace Lua's own in `math`.
 pub(super) fn functions(lua: &Lua, shared: &Rc<SharedState>) -> mlua::Result<Table> {
     type One = fn(f64) -> f64;
+    type Two = fn(f64, f64) -> f64;
+    let is_portable = shared.level.has_portable_numbers;
     let table = lua.create_table()?;
     let ones: [(&str, One); 13] = [
         ("acos", libm::acos),
@@ -66,10 +88,22 @@ pub(super) fn functions(lua: &Lua, shared: &Rc<SharedState>) -> mlua::Result<Tab
         ("tanh", libm::tanh),
     ];
     for (name, function) in ones {
-        table.set(name, lua.create_function(move |_, x: f64| Ok(function(x)))?)?;
+        let call = move |_: &Lua, x: f64| {
+            let result = function(x);
+            Ok(if is_portable { portable_unary(result, x) } else { result })
+        };
+        table.set(name, lua.create_function(call)?)?;
     }
-    table.set("atan2", lua.create_function(|_, (y, x): (f64, f64)| Ok(libm::atan2(y, x)))?)?;
-    table.set("pow", lua.create_function(|_, (x, y): (f64, f64)| Ok(super::power::pow(x, y)))?)?;
+
+    let twos: [(&str, Two); 2] = [("atan2", libm::atan2), ("pow", |x, y| super::power::pow(x, y))];
+    for (name, function) in twos {
+        let call = move |_: &Lua, (x, y): (f64, f64)| {
+            let result = function(x, y);
+            Ok(if is_portable { portable_binary(result, x, y) } else { result })
+        };
+        table.set(name, lua.create_function(call)?)?;
+    }
+
     let state = shared.clone();
     table.set(
         "random",

@@ -316,6 +316,9 @@ impl Vm {
         if level.checks_table_order {
             super::fast_path::guard_table_order(&lua)?;
         }
+        if level.has_portable_numbers {
+            super::fast_path::guard_numbers(&lua)?;
+        }
         lua.set_globals(parts.get("globals")?)?;
         let mut vm = Self {
             main_thread: shared.mirrors_dedicated().then(|| MainThread::of(&lua, &shared)).transpose()?,
