@@ -126,6 +126,7 @@ pub use state::catalog::search_indexes::{Catalog, UNKNOWN_INDEX};
 pub use state::observers::changed_keys::{ChangeReader, ChangedKey, PendingChanges};
 pub use state::observers::events::{Interest, KeyspaceEvent, NotifyFlags};
 pub use state::observers::index_coverage::Coverage;
+pub use state::observers::missed_changes::MissedChanges;
 pub use state::observers::origin_losses::WriteLoss;
 pub use state::patterns::blocked_clients::{BlockedId, BlockedOn, UnblockReason};
 pub use state::requests::budget::Charge;

@@ -26,7 +26,7 @@
 //! | [`two_phase_commit`] | the messages to the shards: prepare, commit record, commit at a participant, abort |
 //! | `shared_locks` | pipelines over several logs, which need order but no isolation |
 //! | `lock_queue` | queues the transactions of one node that contend for the same keys |
-//! | `resolve_locks` | resolves the locks of failed gateway nodes; runs the cross-shard commands of jobs |
+//! | `resolve_locks` | resolves the locks of failed gateway nodes; runs the cross-shard commands of jobs; reports the gaps of captures |
 //! | [`read`] | optimistic reads that take no locks, WATCH, and the read barrier |
 //! | `spread_read` | optimistic reads of shards that this node does not host |
 //! | [`remote_read`] | fetches small values from such shards, and has their leaders execute the commands on large ones |

@@ -2,7 +2,7 @@
 //!
 //! The leader of a shard that still has locks of such a transaction asks the coordinator shard for the
 //! outcome, and commits or aborts accordingly (R25). The same task runs the commands of jobs that need other
-//! shards.
+//! shards, and reports the changes that captures have missed.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -29,6 +29,8 @@ const LOCK_AGE_MIN: Duration = Duration::from_millis(500);
 const LOCK_AGE_MAX: Duration = Duration::from_secs(60);
 /// A gateway node that has been silent for this long is presumed dead.
 const GATEWAY_TIMEOUT: Duration = Duration::from_millis(500);
+/// A leader that has not reached the coordinator shard for this long lets another node try.
+const CUT_OFF_TIME: Duration = Duration::from_secs(10);
 
 /// A log line has this much of the name of a queue.
 const QUEUE_NAME_BYTES_MAX: usize = 200;
@@ -46,8 +48,11 @@ pub(crate) async fn run_lock_resolver(node: Rc<Gateway>) {
             host.refresh_routes();
         }
 
-        // With one log, only `QUORATE LOAD` takes locks.
-        if !node.shards.is_multi_shard() && all_locks(&node.replica).is_empty() {
+        // With one log, only `QUORATE LOAD` takes locks, and only a merge leaves missed changes.
+        if !node.shards.is_multi_shard()
+            && all_locks(&node.replica).is_empty()
+            && !has_missed_changes(&node.replica)
+        {
             continue;
         }
         node.shards.count_evictable();
@@ -62,6 +67,7 @@ pub(crate) async fn run_lock_resolver(node: Rc<Gateway>) {
             }
             let leader = ShardLeader { node: &node, shard, replica, in_progress: &in_progress };
             leader.start_job_commands();
+            leader.start_gap_reports();
             leader.probe_silent_lock_holders();
             leader.resolve_abandoned_locks();
             leader.recover_abandoned_commits();
@@ -83,6 +89,13 @@ impl ShardLeader<'_> {
         let runs_jobs = self.node.config.run_cross_shard_jobs() && !self.node.cluster.is_out_of_space();
         if runs_jobs && self.replica.with_keyspace(|k| k.has_due_calls()) {
             self.spawn_once(TxnId::default(), run_job_commands(self.node.clone(), self.shard));
+        }
+    }
+
+    fn start_gap_reports(&self) {
+        if has_missed_changes(self.replica) {
+            let task = TxnId { start: 1, ..TxnId::default() };
+            self.spawn_once(task, report_gaps(self.node.clone(), self.shard));
         }
     }
 
@@ -112,7 +125,14 @@ impl ShardLeader<'_> {
         for (tid, coordinator) in abandoned.chain(overdue) {
             // After a failure, the next check finds the lock again.
             let resolve = resolve_lock(node.clone(), tid, coordinator as usize, self.shard);
-            self.spawn_once(tid, async { drop(resolve.await) });
+            let hand_over = hand_over_while_cut_off(node.clone(), coordinator as usize, self.shard);
+            self.spawn_once(tid, async {
+                tokio::select! {
+                    biased;
+                    _ = resolve => {}
+                    () = hand_over => {}
+                }
+            });
         }
     }
 
@@ -208,6 +228,32 @@ async fn resolve_lock(
     Ok(())
 }
 
+/// Transfers the leadership of `shard` whenever this node has been cut off from the coordinator shard for
+/// long. One broken link between their leaders would otherwise keep the locks. Never returns.
+async fn hand_over_while_cut_off(node: Rc<Gateway>, coordinator: usize, shard: usize) {
+    for attempt in 0.. {
+        clock::sleep(CUT_OFF_TIME).await;
+        let group = |number: usize| node.shards.opened().get(number).map(|log| log.consensus().clone());
+        let (Some(own), Some(of_coordinator)) = (group(shard), group(coordinator)) else { continue };
+
+        let mut view = own.view();
+        let mut others = std::mem::take(&mut view.voters);
+        others.retain(|id| {
+            Some(*id) != view.leader && !view.is_witness(*id) && own.has_heard(*id, GATEWAY_TIMEOUT)
+        });
+        let is_cut_off = of_coordinator.read_age().is_some_and(|age| age >= CUT_OFF_TIME);
+        if view.is_leader && is_cut_off && !others.is_empty() {
+            tracing::warn!(
+                shard,
+                coordinator,
+                "cannot reach the shard that decides a lock: transferring the leadership"
+            );
+            // After a failure, the next attempt picks another node.
+            let _ = own.transfer_leadership(others[attempt % others.len()]).await;
+        }
+    }
+}
+
 /// Commits or aborts every transaction that has locks in a shard. After a log has lost entries, gateway nodes
 /// may have finished them.
 pub async fn resolve_all_locks(node: &Rc<Gateway>, shard: usize) -> Result<(), CommandError> {
@@ -232,6 +278,29 @@ async fn run_job_commands(node: Rc<Gateway>, shard: usize) {
         progress.set_cross_shard_job(shard, Some(format!("job of queue \"{queue}\" in database {db}")));
         execute::run(Request::new(node.clone(), client, batch.finish_alone(), Vec::new())).await;
         progress.set_cross_shard_job(shard, None);
+    }
+}
+
+fn has_missed_changes(shard: &Replica) -> bool {
+    shard.with_keyspace(|k| !k.missed_changes().is_empty())
+}
+
+/// Marks a gap in each stream whose capture has missed changes in `shard`. After a failure, the next check
+/// finds the flag again.
+async fn report_gaps(node: Rc<Gateway>, shard: usize) {
+    let source = node.shards.opened()[shard].clone();
+    for missed in source.with_keyspace(|k| k.missed_changes()) {
+        let flag = missed.flag.as_bytes();
+        let token = node.random().to_string().into_bytes();
+        if source.write_internal(&[b"\0directory.set", flag, &token]).await != b"+OK\r\n" {
+            return;
+        }
+
+        let of_stream = node.shards.slot_map().shard_of(&missed.stream);
+        let Some(target) = node.shards.opened().get(of_stream).cloned() else { continue };
+        if target.write_internal(&[b"\0gap", &missed.stream]).await == b":1\r\n" {
+            source.write_internal(&[b"\0reported", flag, &token]).await;
+        }
     }
 }
 

@@ -345,6 +345,9 @@ impl Keyspace {
             self.events.begin(Some(n));
             let disposition = match lock_conflict::is_internal(element) {
                 true if run.is_rejecting && is_injected(Bug::ReleaseBehindWaiting) => Disposition::Conflict,
+                true if lock_conflict::marks_gap(element) && self.would_conflict(element) => {
+                    Disposition::Conflict
+                }
                 true => Disposition::Run,
                 false
                     if run.is_rejecting && element.follows() && !is_injected(Bug::OvertakesParkedCommand) =>

@@ -169,6 +169,12 @@ pub(super) fn is_internal(element: &Element<'_>) -> bool {
     )
 }
 
+/// Whether this is `\0gap`. It is never rerouted, but waits for locks: a migration that has copied the stream
+/// would drop the gap.
+pub(super) fn marks_gap(element: &Element<'_>) -> bool {
+    matches!(element, Element::Command { args, .. } if args[0] == b"\0gap")
+}
+
 /// The command lines of an element.
 pub(super) fn lines<'e>(element: &'e Element<'_>) -> impl Iterator<Item = &'e [&'e [u8]]> {
     let (command, steps) = match element {

@@ -49,8 +49,14 @@ impl Keyspace {
         empty.reload_settings();
         // A capture ends with its stream. The queue of an origin is created on demand.
         for capture in self.events.cdc.captures.iter() {
-            if capture.into != CaptureTarget::Queue && empty.owns(&capture.key) {
+            if capture.into == CaptureTarget::Queue {
+                continue;
+            }
+            if empty.owns(&capture.key) {
                 empty.end_capture(capture.db, &capture.key);
+            } else {
+                // The keys of this shard are gone without events.
+                empty.flag_missed_change(&capture.key);
             }
         }
         empty

@@ -91,6 +91,7 @@ impl Keyspace {
     pub fn merge(mut self, mut others: Vec<Self>) -> Result<Self, MergeError> {
         Self::check_slots(&std::iter::once(&self).chain(&others).collect::<Vec<_>>())?;
         others.retain(|other| !other.is_closed_in(&self));
+        let missed = Vec::from_iter(others.iter().chain([&self]).flat_map(Self::missed_changes));
         for mut other in others {
             self.lose_deletions_of(&other);
             self.take_keys_of(&mut other)?;
@@ -107,6 +108,11 @@ impl Keyspace {
         self.remove_settings(SHARDS_PREFIX);
         self.meta.metadata.extend(table.map(|table| (SHARD_TABLE_SETTING.to_owned(), table)));
         self.reload_settings();
+        for missed in missed {
+            self.begin_command();
+            self.mark_missed_changes(&missed.stream);
+            self.end_command();
+        }
         self.expire_members();
         self.update_timers();
         Ok(self)

@@ -267,7 +267,8 @@ fn drives_transaction(name: &[u8]) -> bool {
 /// Whether the batch of a command with this name must be fsynced in every durability mode (R35).
 fn needs_fsync(name: &[u8]) -> bool {
     inject!(CommitRecordNotSynced => return false);
-    drives_transaction(name)
+    // After `\0gap`, another log removes its only record of the missed changes.
+    drives_transaction(name) || name == b"\0gap"
 }
 
 /// The approximate size of a command in a batch.

@@ -158,6 +158,29 @@ pub(super) fn append_change(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Re
     Ok(())
 }
 
+/// `\0gap key`: tells the subscribers of a stream that another log has a change which was not captured.
+/// Replies 0 if the key is not in this log.
+pub(super) fn mark_gap(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let key = ctx.arg(1);
+    let is_here = ctx.keyspace.owns(key);
+    if is_here {
+        ctx.keyspace.mark_missed_changes(key);
+    }
+    reply.int(is_here.into());
+    Ok(())
+}
+
+/// `\0reported flag token`: removes a flag of missed changes, unless it has changed since it got the token.
+pub(super) fn remove_flag(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let flag = std::str::from_utf8(ctx.arg(1)).map_err(|_| NOT_TEXT)?;
+    let token = ctx.arg(2);
+    if ctx.keyspace.metadata().get(flag).is_some_and(|stored| stored == token) {
+        ctx.keyspace.set_metadata(flag, None);
+    }
+    reply.ok();
+    Ok(())
+}
+
 /// `\0call queue job due-ms [ONCE ...]`, in a workspace: executes the command of a job that its shard has
 /// postponed until `due-ms`. The optional arguments repeat that command, so that the workspace loads its ONCE
 /// session.

@@ -227,6 +227,10 @@ impl Keyspace {
                 put(&mut there, *db, &[b"\0capture", key, b""]);
             }
         }
+        // This log may be closed before its leader has reported the flags.
+        for missed in self.missed_changes() {
+            put(&mut there, 0, &[b"\0directory.set", missed.flag.as_bytes(), b""]);
+        }
         self.put_sessions(to, &mut there);
         here.extend(slot_map.step());
         MigrationChunk { slot_map, steps: [here, there] }

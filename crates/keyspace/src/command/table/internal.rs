@@ -15,6 +15,7 @@ const TRANSACTIONS: Family = Family::new(Group::Transactions, categories!(), pro
 
 const CAPTURE: Effects = Effects::VALUE.split(Split::AllShards(|_| true));
 const MIGRATE: Effects = Effects::IMPLICIT.psync(Psync::Silent);
+const GAP: Effects = Effects::IMPLICIT.psync(Psync::Silent);
 const EVICT: Effects = Effects::VALUE
     .lost(Repeat::Eviction)
     .split(Split::AlwaysValues)
@@ -122,6 +123,11 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Changes the state of an active-active region."),
     internal("\0close", 1, 9, Effects::VALUE, internal::close_logs::close_logs)
         .summary("Closes the logs that a merge has emptied."),
+    internal("\0gap", 2, 9, GAP, internal::mark_gap)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .summary("Tells the subscribers of a capture that it has missed a change in another log."),
+    internal("\0reported", 3, 9, Effects::VALUE, internal::remove_flag)
+        .summary("Removes a flag of missed changes, once their gap is marked."),
     internal("\0indexes", 2, 8, Effects::VALUE, search_indexes::install)
         .summary("Gives a shard the definitions of the search indexes."),
     read(GENERIC, "\0extract", -4, flags!(READONLY INTERNAL), Cost::REPLY, migrate::extract)

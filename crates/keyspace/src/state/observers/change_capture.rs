@@ -30,7 +30,7 @@ use super::origin_losses::OriginLosses;
 use crate::state::catalog::users::NODE_USER;
 use crate::state::keyspace::{Expiry, Keyspace, Meta};
 use crate::state::regions::recorder::EFFECT_COPIES;
-use crate::state::requests::budget::{BYTES_PER_STEP, SORT_STEPS};
+use crate::state::requests::budget::{BYTES_PER_STEP, Enforcement, SORT_STEPS};
 
 /// The prefix of the replicated settings that define captures.
 pub(crate) const PREFIX: &str = "capture.";
@@ -489,6 +489,8 @@ impl Keyspace {
         for capture in &*captures {
             if self.owns(&capture.key) {
                 self.flush_capture(capture, &pending, &mut values);
+            } else if self.misses_any(capture, &pending) {
+                self.flag_missed_change(&capture.key);
             }
             // Each shard ends the captures of a user when it deletes that user itself.
             if self.access_set.is_none() && self.has_lost_owner(capture) {
@@ -510,6 +512,19 @@ impl Keyspace {
         cdc.unsent.clear();
         cdc.vanished.clear();
         cdc.may_be_gone = false;
+    }
+
+    /// Whether a capture into a stream of another log misses any of these changes.
+    fn misses_any(&self, capture: &Capture, pending: &[PendingChange]) -> bool {
+        if capture.into == CaptureTarget::Queue || self.access_set.is_some() {
+            return false;
+        }
+
+        // A cross-shard transaction records the changes of its steps, except the expiry of a key that a step
+        // overwrites. A flush runs in the log of the stream too.
+        let is_step = self.budget.enforcement == Enforcement::Committed;
+        let mut unrecorded = pending.iter().filter(|change| !is_step || change.event == "expired");
+        unrecorded.any(|change| change.key.as_ref().is_some_and(|key| capture.matches(change.db, key)))
     }
 
     fn has_lost_owner(&self, capture: &Capture) -> bool {

@@ -6,6 +6,7 @@
 //! | `changed_keys` | the changed keys that the search indexes have yet to get |
 //! | `events` | messages, keyspace notifications and invalidations for the node's clients |
 //! | `index_coverage` | the indexes that cover a key |
+//! | `missed_changes` | the changes that a capture misses outside the log of its stream |
 //! | `origin_losses` | the queued writes that have not reached their origin |
 //! | `psync_journal` | the changes recorded for Redis replicas |
 //! | `reports` | the commands that jobs have executed, for statistics and the audit log |
@@ -17,6 +18,7 @@ pub(crate) mod change_capture;
 pub(crate) mod changed_keys;
 pub(crate) mod events;
 pub(crate) mod index_coverage;
+pub(crate) mod missed_changes;
 pub(crate) mod origin_losses;
 pub(crate) mod psync_journal;
 pub(crate) mod reports;
