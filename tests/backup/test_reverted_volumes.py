@@ -229,6 +229,31 @@ def test_a_restore_does_not_join_the_files_of_two_histories(make_cluster, tmp_pa
     assert code and "another history" in text, text
 
 
+@pytest.mark.extended
+def test_a_running_copy_and_its_original_do_not_share_a_chain(make_cluster, tmp_path):
+    place = tmp_path / "backups"
+    (original,) = saving(make_cluster(["shards=1"]), place)
+    old = chain(original)
+
+    # While the original is suspended, the copy cannot know of it, and continues the chain.
+    original.stop()
+    (copy,) = make_cluster(["shards=1"]).start(1).nodes
+    copy.kill()
+    shutil.rmtree(copy.folder)
+    shutil.copytree(original.folder, copy.folder)
+    start(copy)
+    write(copy, "copy", 20)
+    ship(copy)
+    assert chain(copy) == old
+
+    original.cont()
+    write(original, "original", 5)
+    eventually(lambda: chain(original) != old, "the original leaves the chain", timeout=90)
+    ship(original)
+    assert_verified(place, 5, "--cluster", chain(original))
+    assert_verified(place, 20, "--cluster", old)
+
+
 def test_verification_finds_a_join_without_identities_by_the_next_base_backup(make_cluster, tmp_path):
     cluster, place = make_cluster(["shards=1"]), tmp_path / "backups"
     cluster.environment = {"QUORATE_INJECT_BUG": "BackupTrustsIndex"}

@@ -112,6 +112,12 @@ impl Listing {
         )
     }
 
+    /// The highest name of a base backup, including those that only a key marker has.
+    pub(crate) fn highest_base(&self) -> Option<&Name> {
+        let begun = self.keys.iter().map(|marker| &marker.base);
+        self.files.keys().filter(|name| name.is_backup()).chain(begun).max()
+    }
+
     /// Reads the head file of one cluster, or of each cluster that has any of the `files`.
     fn read_heads(
         &self,
@@ -219,6 +225,11 @@ fn parse_set_back(file: &str) -> Option<Name> {
 
 fn head_name(store: &Store, cluster: &str) -> String {
     store.hidden_name(&format!("{cluster}{HEAD}"))
+}
+
+/// The files that the head file of a cluster names.
+pub(crate) fn read_head(store: &Store, cluster: &str) -> anyhow::Result<Vec<Name>> {
+    Ok(Listing::default().read_heads(store, &[], Some(cluster))?.newest)
 }
 
 /// Replaces the head file. A permission error is ignored: the credentials may forbid overwriting, and a stale

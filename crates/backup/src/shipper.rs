@@ -135,6 +135,8 @@ struct Shipper<'scope, 'env> {
     head_written: Option<Instant>,
     /// There are files that the head file does not cover yet.
     is_head_stale: bool,
+    /// The files that the head file named when it was last compared with the cluster's history.
+    compared_head: Vec<Name>,
 }
 
 impl<'scope, 'env> Shipper<'scope, 'env> {
@@ -168,6 +170,7 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             log_written: None,
             head_written: None,
             is_head_stale: false,
+            compared_head: Vec::new(),
         }
     }
 
@@ -198,6 +201,11 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
 
             // A base backup is published after the log that leads up to it, and the head file names both.
             if self.is_flush_due(source) || is_uploaded {
+                if (is_uploaded || self.has_buffered_entries())
+                    && let Some(foreign) = self.find_foreign_head(source).await?
+                {
+                    return self.leave_chain(source, foreign).await;
+                }
                 self.write_logs()?;
             }
             if is_uploaded && let Err(error) = self.publish().await {
@@ -219,8 +227,16 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             }
         }
 
+        // The next shipper finds the same files, and leaves the chain.
+        if self.has_buffered_entries() && self.find_foreign_head(source).await?.is_some() {
+            return Ok(());
+        }
         self.write_logs()?;
         self.write_head()
+    }
+
+    fn has_buffered_entries(&self) -> bool {
+        self.cursors.iter().any(|cursor| !cursor.entries.is_empty())
     }
 
     /// Fetches more entries of each shard, and adds a cursor for each new shard. Returns true if the node has

@@ -1,5 +1,5 @@
 //! Lists the location periodically, because its files can be deleted or truncated after they were written. A
-//! check also removes the expired files.
+//! check then removes the expired files, unless the listing has a file of another history.
 
 use std::time::Duration;
 
@@ -30,6 +30,8 @@ pub(super) struct Checking<'scope> {
     /// The last shipped entry of each shard when the check started. The listing may lack later files.
     written: Vec<u64>,
     began: Instant,
+    /// The listing has been compared with the cluster's history, and the job removes the expired files.
+    is_removing: bool,
 }
 
 impl<'scope> Shipper<'scope, '_> {
@@ -51,39 +53,40 @@ impl<'scope> Shipper<'scope, '_> {
         // A listing from during an upload would lack the new base backup.
         let is_busy = self.checking.is_some() || self.uploading.is_some();
         if !is_busy && !self.needs_base && Instant::now() >= self.next_check {
-            self.begin_check(source)?;
+            self.begin_check()?;
         }
         Ok(None)
     }
 
-    fn begin_check(&mut self, source: &impl Source) -> anyhow::Result<()> {
+    fn begin_check(&mut self) -> anyhow::Result<()> {
         let saver = self.saver;
         let cluster = self.cluster.clone();
-        let is_cancelled = self.is_cancelled;
-        // An outdated policy could remove files that the current one keeps.
-        let may_expire = source.has_current_policy();
         self.needs_retention = false;
-
-        let check = async move || {
-            let mut listing = Listing::read(&saver.store, Some(&cluster))?;
-            if may_expire {
-                saver.apply_retention(&mut listing, is_cancelled);
-            }
-            Ok(listing)
-        };
+        let check = async move || Listing::read(&saver.store, Some(&cluster));
 
         let written =
             self.cursors.iter().map(|cursor| cursor.end.as_ref().map_or(0, |end| end.last)).collect();
         let job = self.runtime.spawn("backup-check", check)?;
-        self.checking = Some(Checking { job, written, began: Instant::now() });
+        self.checking = Some(Checking { job, written, began: Instant::now(), is_removing: false });
         Ok(())
+    }
+
+    /// Starts to remove the expired files of a listing. Files that were added since then stay.
+    fn begin_removal(&self, mut listing: Listing) -> anyhow::Result<Job<'scope, anyhow::Result<Listing>>> {
+        let saver = self.saver;
+        let is_cancelled = self.is_cancelled;
+        let remove = async move || {
+            saver.apply_retention(&mut listing, is_cancelled);
+            Ok(listing)
+        };
+        Ok(self.runtime.spawn("backup-check", remove)?)
     }
 
     /// Acts on the listing of a finished check. Returns a position of another history, if it has one.
     async fn finish_check(
         &mut self,
         source: &mut impl Source,
-        Checking { job, written, .. }: Checking<'scope>,
+        Checking { job, written, began, is_removing }: Checking<'scope>,
     ) -> anyhow::Result<Option<Position>> {
         let listing = job.join().await;
         let warning = listing.as_ref().err().map(|error| format!("the backups cannot be checked: {error:#}"));
@@ -93,9 +96,19 @@ impl<'scope> Shipper<'scope, '_> {
         let Ok(listing) = listing else { return Ok(None) };
         inject!(BackupChainUnchecked => return Ok(None));
 
-        // This comes first, because `check_listing` records the files of other processes as known.
-        if let Some(foreign) = self.find_foreign_file(source, &listing).await? {
-            return Ok(Some(foreign));
+        if !is_removing {
+            // This comes first. A base backup of another history would make those of this one expire, and
+            // `check_listing` records the files of other processes as known.
+            if let Some(foreign) = self.find_foreign_file(source, listing.files.keys()).await? {
+                return Ok(Some(foreign));
+            }
+
+            // An outdated policy could remove files that the current one keeps.
+            if source.has_current_policy() {
+                let job = self.begin_removal(listing)?;
+                self.checking = Some(Checking { job, written, began, is_removing: true });
+                return Ok(None);
+            }
         }
         self.check_listing(listing, &written);
         Ok(None)
@@ -107,8 +120,7 @@ impl<'scope> Shipper<'scope, '_> {
         self.schedule_check(&listing);
         self.set_backs.extend(listing.set_backs.iter().map(|marker| (marker.shard, marker.last)));
 
-        let begun = listing.keys.iter().map(|marker| &marker.base);
-        self.highest_base = listing.files.keys().filter(|name| name.is_backup()).chain(begun).max().cloned();
+        self.highest_base = listing.highest_base().cloned();
         self.drop_truncated_files(&mut listing, written);
 
         let bases = listing.files.iter().filter(|(name, _)| name.is_backup());

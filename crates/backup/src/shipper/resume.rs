@@ -9,13 +9,14 @@
 
 use std::collections::BTreeMap;
 
+use quorate_replica::backup::log_archive::Name;
 use quorate_replica::backup::position::PositionId;
 
 use super::{ShardCursor, Shipper};
 use crate::chain::{is_log, start_of};
 use crate::history::{ChainEnds, End, Relation, compare, describe_fork, identify};
-use crate::listing::Listing;
-use crate::positions::Position;
+use crate::listing::{Listing, read_head};
+use crate::positions::{self, Position};
 use crate::progress::WarningKind;
 use crate::source::Source;
 
@@ -40,6 +41,7 @@ impl Shipper<'_, '_> {
 
         let shards = listing.files.last_key_value().map_or(1, |(name, _)| name.shard + 1);
         self.cursors.resize_with(shards.max(source.shards().await?), ShardCursor::default);
+        self.compared_head.clone_from(&listing.heads);
         self.check_listing(listing, &[]);
         if ends.base.is_empty() {
             // The cursors wait for the positions of the first base backup.
@@ -112,17 +114,23 @@ impl Shipper<'_, '_> {
         Ok(None)
     }
 
-    /// Looks for another history among the log files that another process has added. A running copy of the
+    /// Looks for another history among the files that another process has added. A running copy of the
     /// cluster writes such files, and a virtual machine that was reverted with its memory finds its own.
     pub(super) async fn find_foreign_file(
         &self,
         source: &mut impl Source,
-        listing: &Listing,
+        files: impl Iterator<Item = &Name>,
     ) -> anyhow::Result<Option<Position>> {
-        let added = listing.files.keys().filter(|name| !self.sizes.contains_key(name));
+        let added = Vec::from_iter(files.filter(|name| !self.sizes.contains_key(name)));
         // Later names replace earlier ones, so each shard keeps its last log file and its last base or mark.
-        let newest = BTreeMap::from_iter(added.map(|name| ((name.shard, is_log(name)), name)));
-        for position in newest.into_values().map(|name| Position::at(name, name.ends)) {
+        let newest = BTreeMap::from_iter(added.iter().map(|name| ((name.shard, is_log(name)), name)));
+        let mut ends = Vec::from_iter(newest.into_values().map(|name| Position::at(name, name.ends)));
+        // The name of a base backup has no identity.
+        for base in added.iter().filter(|name| name.is_backup()) {
+            ends.extend(positions::read(&self.saver.store, base)?.unwrap_or_default());
+        }
+
+        for position in ends {
             match compare(source, position).await? {
                 Relation::Foreign => return Ok(Some(position)),
                 Relation::Pending => anyhow::bail!("this node lags behind the files in the location"),
@@ -130,6 +138,23 @@ impl Shipper<'_, '_> {
             }
         }
         Ok(None)
+    }
+
+    /// Looks for another history in the head file, before an upload. That takes one request, while a listing
+    /// can take hundreds.
+    pub(super) async fn find_foreign_head(
+        &mut self,
+        source: &mut impl Source,
+    ) -> anyhow::Result<Option<Position>> {
+        // A failed read must not stop shipping. The next check of the location reports it.
+        let Ok(head) = read_head(&self.saver.store, &self.cluster) else { return Ok(None) };
+        if head == self.compared_head {
+            return Ok(None);
+        }
+
+        let foreign = self.find_foreign_file(source, head.iter()).await?;
+        self.compared_head = head;
+        Ok(foreign)
     }
 
     /// Gives the cluster's backups a new ID, because `foreign` is not in its history. Nothing more is written

@@ -1,12 +1,18 @@
+use std::cell::Cell;
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use quorate_env::calendar::stamp;
 use quorate_env::wall_ms;
 use quorate_keyspace::Keyspace;
 use quorate_replica::backup::position::OwnPosition;
+use tempfile::TempDir;
 
 use super::*;
+use crate::expiry::Policy;
+use crate::listing::{Listing, write_head};
+use crate::positions;
 use crate::restore::create_cluster;
 use crate::source::{Snapshot, SnapshotInfo};
 use crate::store::Store;
@@ -64,27 +70,89 @@ impl Source for SlowNode {
     }
 }
 
-#[test]
-fn a_new_chain_reports_no_time_before_its_base_backup() {
+/// A node, and a saver to an empty directory.
+fn setup(policy: Policy) -> (SlowNode, Saver, TempDir) {
     let [data, location] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     create_cluster(&quorate_env::real::env().unwrap(), Keyspace::new(1), data.path(), None).unwrap();
     let mut files = fs::read_dir(data.path().join("snapshots")).unwrap().map(|file| file.unwrap().path());
     let snapshot = files.find(|path| path.extension().is_some_and(|end| end == "snap")).unwrap();
-    let mut node = SlowNode { snapshot: fs::read(snapshot).unwrap(), last_write_ms: Arc::default() };
+    let node = SlowNode { snapshot: fs::read(snapshot).unwrap(), last_write_ms: Arc::default() };
     let store = Store::open(location.path().to_str().unwrap(), Default::default()).unwrap();
     let saver = Saver {
         store,
         recipients: Default::default(),
-        policy: crate::expiry::Policy::All,
+        policy,
         rate: 100,
         progress: Default::default(),
         clock: Default::default(),
     };
-    let first = std::cell::Cell::new(None);
+    (node, saver, location)
+}
+
+#[test]
+fn a_new_chain_reports_no_time_before_its_base_backup() {
+    let (mut node, saver, _location) = setup(Policy::All);
+    let first = Cell::new(None);
     let is_unreported = || {
         first.set(saver.progress.stats().complete_ms);
         first.get().is_none()
     };
     block_on(follow(&saver, &mut node, &is_unreported, false)).unwrap();
     assert!(first.get() >= Some(node.last_write_ms.load(Ordering::SeqCst)));
+}
+
+/// Adds a base backup at a later entry, as another process would. The node's own digest is 1.
+fn add_base(store: &Store, digest: u64) -> Name {
+    let name = Name { last: 5, term: 1, time: stamp(wall_ms()), cluster: CLUSTER.into(), ..Name::default() };
+    let id = PositionId { digest: Some(digest), batch: None };
+    positions::write(store, std::slice::from_ref(&name), &[id]).unwrap();
+    store.put(&name.to_string(), b"contents").unwrap();
+    name
+}
+
+/// The last entry of each base backup in the location.
+fn bases(store: &Store) -> Vec<u64> {
+    let listing = Listing::from_files(&store.files().unwrap(), None);
+    listing.files.keys().filter(|name| name.is_backup()).map(|name| name.last).collect()
+}
+
+/// Whether the shipper has tried to leave the chain, which `SlowNode` refuses.
+fn has_left(outcome: anyhow::Result<()>) -> bool {
+    outcome.is_err_and(|error| error.to_string() == "this node has one history")
+}
+
+#[test]
+fn only_a_base_backup_of_the_same_history_makes_the_own_one_expire() {
+    for (digest, expected) in [(1, &[5][..]), (2, &[1, 5])] {
+        let (mut node, saver, _location) = setup(Policy::Count(1));
+        let is_added = Cell::new(false);
+        let keep_running = || {
+            if saver.progress.stats().backups > 0 && !is_added.replace(true) {
+                add_base(&saver.store, digest);
+            }
+            !is_added.get() || bases(&saver.store).contains(&1)
+        };
+
+        let outcome = block_on(follow(&saver, &mut node, &keep_running, false));
+        assert_eq!(bases(&saver.store), expected);
+        assert_eq!(has_left(outcome), digest == 2);
+    }
+}
+
+#[test]
+fn nothing_is_added_to_a_chain_whose_head_file_has_another_history() {
+    for (digest, expected) in [(1, &[1, 5][..]), (2, &[5])] {
+        let (mut node, saver, _location) = setup(Policy::All);
+        let is_added = Cell::new(false);
+        let keep_running = || {
+            if !is_added.replace(true) {
+                write_head(&saver.store, &[&add_base(&saver.store, digest)], None).unwrap();
+            }
+            saver.progress.stats().backups == 0
+        };
+
+        let outcome = block_on(follow(&saver, &mut node, &keep_running, false));
+        assert_eq!(bases(&saver.store), expected);
+        assert_eq!(has_left(outcome), digest == 2);
+    }
 }
