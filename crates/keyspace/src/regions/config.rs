@@ -1,5 +1,6 @@
 //! What the primary region decides for all regions: the region table, the users, the functions and the
-//! definitions of search indexes. A changeset carries all of them whenever one of them has changed.
+//! definitions of search indexes. A changeset carries all of them whenever one of them has changed. Only
+//! a takeover sends the table alone.
 
 use std::sync::Arc;
 
@@ -21,6 +22,19 @@ pub(super) struct Config {
     pub(super) table: Table,
     users: Vec<Vec<u8>>,
     libraries: Vec<Vec<u8>>,
+}
+
+impl Config {
+    /// A table that leaves the users, the functions and the definitions as they are. From cluster version 9
+    /// on.
+    pub(super) fn encode_table_only(table: &Table) -> Vec<u8> {
+        to_bytes(&Self { table: table.clone(), users: Vec::new(), libraries: Vec::new() })
+    }
+
+    /// Whether it has only the table. Encoded users take at least one frame.
+    pub(super) fn is_table_only(&self) -> bool {
+        self.users.is_empty()
+    }
 }
 
 impl Keyspace {

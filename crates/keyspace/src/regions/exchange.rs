@@ -131,12 +131,17 @@ impl Keyspace {
 
     /// Closes the open changeset, which may be empty.
     pub(super) fn close_changeset(&mut self) {
+        self.close_changeset_with(Vec::new());
+    }
+
+    /// Closes the open changeset. It carries `table_only`, unless the whole configuration is due.
+    pub(super) fn close_changeset_with(&mut self, table_only: Vec<u8>) {
         let Some(regions) = self.regions().filter(|regions| regions.exchanges()) else { return };
         let table = &regions.live.progress.table;
 
         let has_config = regions.core.has_config_changed;
         let mut config = Vec::new();
-        put_bytes(&mut config, &if has_config { self.encode_config(table) } else { Vec::new() });
+        put_bytes(&mut config, &if has_config { self.encode_config(table) } else { table_only });
 
         let level = self.meta.level;
         let header = Header {

@@ -6,6 +6,7 @@ use quorate_inject::inject;
 use serde::{Deserialize, Serialize};
 
 use super::NO_GROUP;
+use super::config::Config;
 use crate::command::routing::resolve_any;
 use crate::state::keyspace::Keyspace;
 use crate::state::observers::change_capture::Capture;
@@ -305,11 +306,16 @@ impl Keyspace {
             self.fork_sessions_at_takeover();
         }
 
+        // Another member may have later users and functions from a lost primary. The ones of this region
+        // would replace them, because they would come with a newer table.
+        let is_table_only = is_takeover && self.level().takes_over_table_only;
+        let table_only = if is_table_only { Config::encode_table_only(&table) } else { Vec::new() };
+
         let regions = self.observers.regions.as_mut().ok_or(NO_GROUP)?;
         regions.live.progress.table = table;
-        regions.core.has_config_changed = true;
+        regions.core.has_config_changed |= !is_table_only;
         regions.table_changed();
-        self.close_changeset();
+        self.close_changeset_with(table_only);
         Ok(added)
     }
 

@@ -105,13 +105,14 @@ impl MergeState {
 
     /// Keeps the configuration of a changeset if it is the newest. Returns whether the table has changed.
     fn take_config(&mut self, config: &[u8], carrier: &Header) -> bool {
-        let Ok(Config { table, .. }) = from_bytes(config) else { return false };
+        let Ok(decoded): Result<Config, _> = from_bytes(config) else { return false };
 
-        let stamp = (table.id, carrier.closed_ms);
-        if self.buffers.config.as_ref().is_none_or(|(newest, _)| *newest <= stamp) {
+        let stamp = (decoded.table.id, carrier.closed_ms);
+        let is_newest = self.buffers.config.as_ref().is_none_or(|(newest, _)| *newest <= stamp);
+        if is_newest && !decoded.is_table_only() {
             self.buffers.config = Some((stamp, config.to_vec()));
         }
-        self.progress.learn(&table, carrier)
+        self.progress.learn(&decoded.table, carrier)
     }
 }
 

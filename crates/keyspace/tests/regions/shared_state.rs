@@ -4,7 +4,7 @@ use quorate_keyspace::Keyspace;
 use quorate_keyspace::regions::{Change, Request, VoidWrites};
 
 use super::group::{Group, assert_same, contents};
-use super::{EAST, WEST};
+use super::{EAST, NORTH, WEST};
 use crate::lost_writes::replayer::{Target, Write, decode_file, replay_file};
 
 fn switch_to_west(group: &mut Group) {
@@ -84,6 +84,39 @@ fn a_change_of_writers_names_the_jobs_and_captures_that_it_stops() {
     );
     assert_eq!(stopped("runs", &["west"]), ["the job tick of the queue home:cron in database 0"]);
     assert_eq!([stopped("home:", &["west"]), stopped("other", &["west"])].concat(), [""; 0]);
+}
+
+#[test]
+fn a_takeover_keeps_the_users_that_only_a_third_region_has() {
+    for needs_rebuild in [false, true] {
+        let mut group = Group::new(3);
+        group.run(EAST, "ACL SETUSER fired on");
+        group.settle();
+
+        group.isolate(WEST);
+        group.run(EAST, "ACL DELUSER fired");
+        group.run(EAST, "ACL SETUSER hired on");
+        if needs_rebuild {
+            group.history_bytes_max = 1;
+            group.pass(3000, 500);
+            group.run(WEST, "INCR busy");
+        }
+        group.pass(1000, 100);
+        assert_eq!(group.regions[WEST].state().reports()[EAST].is_detached, needs_rebuild);
+
+        assert_eq!(group.change(WEST, Change::Takeover(vec!["east".into()])), "0");
+        group.heal();
+        group.isolate(EAST);
+        group.pass(10_000, 100);
+        // This sends the whole configuration of west.
+        assert_eq!(group.change(WEST, Change::Writers("new:".into(), vec!["north".into()])), "0");
+        group.pass(1000, 100);
+
+        for region in [WEST, NORTH] {
+            let users = group.regions[region].leader.keyspace.users();
+            assert!(users.get(b"fired").is_none() && users.get(b"hired").is_some(), "{needs_rebuild}");
+        }
+    }
 }
 
 /// Removes east, which is cut off, and returns the commands of its lost-writes file.

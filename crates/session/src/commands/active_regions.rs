@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_keyspace::acl::{Acl, User};
-use quorate_keyspace::regions::{Change, LAST_UNKNOWN, NewRegion, Regions, Request};
+use quorate_keyspace::regions::{Change, LAST_UNKNOWN, NewRegion, RegionId, Regions, Request};
 use quorate_keyspace::{Catalog, CommandError, Keyspace, Reply};
 use quorate_resp::Value;
 
@@ -19,6 +19,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this long, a region that has failed has the state `unreachable`.
 const LOST_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a takeover from the primary region waits for a round trip through the other members.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(6);
+/// How long a first copy waits until the other members have its changesets.
+const COPY_CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many stopped jobs and captures a reply names.
 const NAMED_MAX: usize = 10;
 /// How long the primary region may take for the snapshot of a first copy.
@@ -245,31 +249,134 @@ async fn check_lost(node: &Node, names: &[String]) -> Result<(), CommandError> {
     Ok(())
 }
 
+/// A member that cannot confirm a change of the table, and why, as a phrase. Regions in `except` do not
+/// count.
+fn obstacle(node: &Node, except: &[String]) -> Option<String> {
+    let stays = |region: &ActiveRegion| region.role != "removed" && !except.contains(&region.name);
+    node.active_regions().regions.into_iter().filter(stays).find_map(|region| {
+        let why = match region.state {
+            "unreachable" => "is unreachable",
+            "diverged" => "has diverged",
+            state if state == "newer" || region.is_older => "runs another cluster version",
+            _ => return None,
+        };
+        Some(format!("region {} {why}", region.name))
+    })
+}
+
+/// Refuses a change of the table that a member outside `except` could not confirm.
+pub(super) fn check_connected(node: &Node, except: &[String]) -> Result<(), CommandError> {
+    match obstacle(node, except) {
+        Some(obstacle) => Err(CommandError::new(format!("TRYAGAIN {obstacle}. Nothing was changed"))),
+        None => Ok(()),
+    }
+}
+
+/// Another member that is not known to have applied these changesets, each given by its region and its
+/// number. Regions in `except` do not count.
+fn member_without(node: &Node, changesets: &[(RegionId, u64)], except: &[String]) -> Option<String> {
+    let find = |regions: &Regions| {
+        let lacks_one =
+            |member| changesets.iter().any(|(region, number)| regions.seen_by(member, *region) < *number);
+        let mut others = regions.reports().into_iter().filter(|report| {
+            report.id != regions.me() && regions.is_member(report.id) && !except.contains(&report.name)
+        });
+        others.find(|report| lacks_one(report.id)).map(|report| report.name)
+    };
+    node.with_regions(find).flatten()
+}
+
+/// Waits until the members other than `joining` have all changesets that this region has now.
+///
+/// A new region cannot relay the changesets in its first copy, among them the one that names it. If the
+/// primary region were lost, a member that lacks them would never get them.
+pub(super) async fn until_members_have_copy(node: &Node, joining: &[String]) -> Result<(), CommandError> {
+    let in_copy = |regions: &Regions| {
+        // The last parts of a removed region may never become a whole changeset.
+        let last =
+            |region, whole| if regions.is_member(region) { regions.received_of(region).0 } else { whole };
+        Vec::from_iter(regions.applied().into_iter().map(|(region, whole)| (region, last(region, whole))))
+    };
+    let changesets = node.with_regions(in_copy).unwrap_or_default();
+
+    let begun = Instant::now();
+    while let Some(name) = member_without(node, &changesets, joining) {
+        if begun.elapsed() > COPY_CONFIRM_TIMEOUT || obstacle(node, joining).is_some() {
+            return Err(CommandError::new(format!(
+                "TRYAGAIN region {name} has not confirmed the new region: repeat JOIN when all regions are \
+                 connected"
+            )));
+        }
+        clock::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Before a takeover from the primary region: waits until this region has all that the remaining members have
+/// of the `lost` regions. Returns a member for which that is not known in time.
+///
+/// A new primary with outdated users, functions or index definitions would replace the current ones with its
+/// next change of them.
+async fn catch_up_with_members(node: &Node, lost: &[String]) -> Option<String> {
+    let is_lost_primary = |region: &ActiveRegion| region.role == "primary" && lost.contains(&region.name);
+    node.active_regions().regions.into_iter().find(is_lost_primary)?;
+    // Apply refuses the takeover of a removed region, with a better error.
+    node.with_regions(Regions::exchanges).filter(|exchanges| *exchanges)?;
+
+    // A member confirms this region's next changeset in one of its own, which is applied after its causes.
+    let next = node.with_regions(|regions| (regions.me(), regions.applied_of(regions.me()) + 1))?;
+    let begun = Instant::now();
+    loop {
+        let name = member_without(node, &[next], lost)?;
+        if begun.elapsed() > CATCH_UP_TIMEOUT {
+            return Some(name);
+        }
+        clock::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Refuses a takeover that could lose confirmed changes. For a forced one, returns a note on that risk.
+async fn check_takeover(
+    node: &Node,
+    lost: &[String],
+    is_forced: bool,
+) -> Result<Option<String>, CommandError> {
+    if !is_forced {
+        check_lost(node, lost).await?;
+    }
+    let Some(name) = catch_up_with_members(node, lost).await else { return Ok(None) };
+
+    if !is_forced {
+        return Err(CommandError::new(format!(
+            "TRYAGAIN region {name} may have later users, functions and indexes than this one. Nothing was \
+             changed: repeat TAKEOVER when {name} is connected, name it too if it is lost, or add FORCE"
+        )));
+    }
+    let risk = if node.replica.with_keyspace(|k| k.level().takes_over_table_only) {
+        "are lost if you change any here before it has confirmed the takeover"
+    } else {
+        "are lost"
+    };
+    let note = format!("changes of users, functions and indexes that only region {name} has received {risk}");
+    tracing::warn!("forced takeover: {note}");
+    Ok(Some(note))
+}
+
 /// Changes the table, and waits a while for the other regions to confirm that.
 pub(super) async fn change(node: &Node, change: Change, is_forced: bool) -> Result<String, CommandError> {
-    if let (Change::Takeover(names), false) = (&change, is_forced) {
-        check_lost(node, names).await?;
-    }
     let leaving = match &change {
         Change::Remove(name) => std::slice::from_ref(name),
         Change::Takeover(names) => names,
         _ => &[],
     };
-    // Keys whose writers change are unavailable until all regions have confirmed the change.
-    let stays = |region: &ActiveRegion| region.role != "removed" && !leaving.contains(&region.name);
-    for region in node.active_regions().regions.into_iter().filter(stays) {
-        let obstacle = match region.state {
-            _ if matches!(change, Change::Takeover(_)) => break,
-            "unreachable" => "is unreachable",
-            "diverged" => "has diverged",
-            state if state == "newer" || region.is_older => "runs another cluster version",
-            _ => continue,
-        };
-        return Err(CommandError::new(format!(
-            "TRYAGAIN region {} {obstacle}. Nothing was changed",
-            region.name
-        )));
-    }
+    let risk = if matches!(change, Change::Takeover(_)) {
+        check_takeover(node, leaving, is_forced).await?
+    } else {
+        // Keys whose writers change are unavailable until all regions have confirmed the change.
+        check_connected(node, leaving)?;
+        None
+    };
+
     let unconfirmed = async |leaving: &[String]| {
         let begun = Instant::now();
         loop {
@@ -298,9 +405,8 @@ pub(super) async fn change(node: &Node, change: Change, is_forced: bool) -> Resu
     }
     node.request_in_region(&Request::Change(change), &[]).await?;
     let late = unconfirmed(&[]).await.map(|name| format!("region {name} has not confirmed the change yet"));
-    let notes = Vec::from_iter(
-        late.into_iter().chain((!stopped.is_empty()).then(|| format!("it stops {}", stopped.join(", ")))),
-    );
+    let stops = (!stopped.is_empty()).then(|| format!("it stops {}", stopped.join(", ")));
+    let notes = Vec::from_iter([late, stops, risk].into_iter().flatten());
     Ok(if notes.is_empty() { "OK".to_owned() } else { format!("OK, but {}", notes.join(", and ")) })
 }
 
