@@ -322,7 +322,7 @@ fn act_as(
         .set(Some(number(db)?).filter(|db| *db < node.databases()).ok_or(CommandError::DB_OUT_OF_RANGE)?);
     connection.protocol.set(if protocol == b"3" { Protocol::Resp3 } else { Protocol::Resp2 });
     connection.link.borrow_mut().table = Some(TableId { epoch: number(epoch)?, version: number(version)? });
-    connection.auth.log_in(user.number(), user.name());
+    connection.auth.log_in(user.number(), user.name(), crate::connection::auth::Credentials::Forwarded);
     connection.reply(&mut |reply| reply.ok());
     Ok(())
 }
@@ -350,9 +350,14 @@ async fn add(
     if region.cluster == primary.cluster {
         return Err(failure("that address belongs to this cluster: name a node of the primary region"));
     }
+    let joining = [region.name.clone()];
+    active_regions::check_connected(node, &joining)?;
+
     let id = node.request_in_region(&Request::Change(Change::Add { region, primary }), &[]).await?;
     save::write_one(&node.replica).await?;
     let chunks = node.replica.backup().await.and_then(|snapshot| snapshot.into_chunks()).map_err(failure)?;
+    active_regions::until_members_have_copy(node, &joining).await?;
+
     let source = Some((Box::new(chunks) as _, RegionCopy::new(id as RegionId)));
     connection.link.borrow_mut().copy =
         Some(Box::new(Copying { source, ready: (Vec::new(), 0), time_ms: 0 }));
