@@ -88,6 +88,31 @@ def test_two_nodes_and_a_witness_survive_the_loss_of_each(witnessed):
     assert sum(file.stat().st_size for file in witness.folder.rglob("*.snap")) < 100_000
 
 
+@pytest.mark.extended
+def test_a_witness_in_the_third_zone_gets_and_regains_a_vote(make_cluster):
+    cluster = in_zones(make_cluster(["write-timeout=30000"]), "aab")
+    cluster.wait_voters(3)
+    cluster.add("--zone", "c", "--role", "witness")
+    node = cluster.node(3)
+
+    def has_both_votes_in_zone_a():
+        roles = node.roles()
+        return all(roles[number] in ("leader", "follower") for number in (1, 2))
+
+    eventually(lambda: not has_both_votes_in_zone_a(), "the witness takes a vote")
+    eventually(lambda: node.call("QUORATE", "NODE", "DRAIN", 4, timeout=60), "the witness is drained")
+    eventually(has_both_votes_in_zone_a, "a data node has its vote")
+    node.ask("QUORATE", "NODE", "RESUME", 4)
+    eventually(lambda: not has_both_votes_in_zone_a(), "the witness regains its vote")
+    # A drain replies only after a change of the voters has ended.
+    learner = next(number for number in (1, 2) if node.roles()[number] == "learner")
+    eventually(lambda: node.call("QUORATE", "NODE", "DRAIN", learner, timeout=60), "the change is complete")
+
+    cluster.node(1).kill()
+    cluster.node(2).kill()
+    eventually(lambda: node.call("SET", "k", "v", timeout=60), "zone b and the witness serve")
+
+
 def test_nobody_takes_a_witness_for_a_node_with_data(witnessed):
     node, _, witness = witnessed.nodes
     eventually(lambda: node.roles()[3] == "witness", "it is listed")

@@ -8,6 +8,7 @@ use tokio::sync::MutexGuard;
 use super::{Inner, has_caught_up, has_data_in_each_majority};
 use crate::failure_detector::MemberLiveness;
 use crate::placement::voters::{Candidate, VoterSwap};
+use crate::regions::voters_in_other_region;
 
 /// Which of the `ready` learners get a vote, if there is room for `vacancies` more voters.
 fn choose_promotions(view: &RaftView, mut ready: Vec<NodeId>, vacancies: usize) -> Vec<NodeId> {
@@ -49,6 +50,13 @@ impl Inner {
             return Ok(());
         }
 
+        // A recovery can leave such voters. Until they are gone there is no standby, and so no confirmation
+        // of writes and no bound on its lag.
+        let strays = voters_in_other_region(&view);
+        if !strays.is_empty() {
+            return self.demote(&strays).await;
+        }
+
         let surplus = self.surplus_voters(&view).await;
         if !surplus.is_empty() {
             return self.demote(&surplus).await;
@@ -75,7 +83,7 @@ impl Inner {
             is_voter: status.is_voter,
             role: status.member.role,
             down_for: status.is_down.then_some(status.silent_for),
-            is_eligible: status.member.role == Role::Data
+            is_eligible: status.member.role != Role::Reader
                 && status.is_up()
                 && !status.is_low_on_disk()
                 && (!view.is_leader || has_caught_up(view, status.id)),
@@ -289,5 +297,17 @@ impl Inner {
             Outcome::Failed(why) => Err(why),
             _ => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_needs_a_snapshot_has_not_caught_up() {
+        let matched = [(1, 9), (2, 10)].into();
+        let view = RaftView { matched, purged: 10, last: 40, ..RaftView::default() };
+        assert_eq!([1, 2, 3].map(|id| has_caught_up(&view, id)), [false, true, false]);
     }
 }

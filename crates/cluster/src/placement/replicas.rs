@@ -141,7 +141,9 @@ impl ReplicaPlacement {
         };
         let of_shard = |m: &Candidate| Candidate {
             is_voter: voters.contains(&m.id),
-            is_eligible: m.is_eligible && has_room(m.id) && input.leaving != Some(m.id),
+            is_eligible: m.is_eligible
+                && (m.role == Role::Witness || has_room(m.id))
+                && input.leaving != Some(m.id),
             ..m.clone()
         };
         let mut members: Vec<_> = input.members.iter().map(of_shard).collect();
@@ -150,7 +152,7 @@ impl ReplicaPlacement {
         let voters_in_zone = |of: &Candidate, among: &[NodeId]| {
             members.iter().filter(|m| among.contains(&m.id) && m.zone == of.zone).count()
         };
-        let is_spare = |m: &&Candidate| !m.is_voter && m.is_eligible && !prefs.drained.contains(&m.id);
+        let is_spare = |m: &&Candidate| prefs.is_spare(m, Role::Data);
         let without = |id: NodeId| voters.iter().copied().filter(|voter| *voter != id).collect::<Vec<_>>();
         let swapped = |from: NodeId, to: NodeId| [without(from), vec![to]].concat();
 
@@ -324,6 +326,12 @@ mod tests {
         );
         assert_eq!(ReplicaPlacement::parse(even.setting(7).as_bytes(), 8), None);
         assert_eq!(ReplicaPlacement::parse(even.setting(7).as_bytes(), 7), Some(even));
+    }
+
+    #[test]
+    fn a_witness_in_the_third_zone_gets_a_vote_in_each_shard() {
+        let two_zones = settled(ReplicaPlacement::default(), "Av Av Bv B", &[], None);
+        assert_eq!(loads(&settled(two_zones, "Av Av Bv B Cw", &[], None)), [6, 6, 6, 6, 12, 0]);
     }
 
     #[test]

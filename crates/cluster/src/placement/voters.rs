@@ -36,7 +36,7 @@ pub(crate) struct Candidate {
     pub(crate) is_voter: bool,
     /// How long it has been unreachable, if it is down.
     pub(crate) down_for: Option<Duration>,
-    /// It could become a voter: it is a data node that is up, caught up and not low on disk space.
+    /// It could become a voter: it is no reader, and is up, caught up and not low on disk space.
     pub(crate) is_eligible: bool,
 }
 
@@ -68,8 +68,42 @@ impl PlacementPrefs {
         narrowed(narrowed(with_data, &|id| !self.drained.contains(id)), &is_near)
     }
 
+    /// Whether a member has this role and could take a vote.
+    pub(crate) fn is_spare(&self, member: &Candidate, role: Role) -> bool {
+        member.role == role && !member.is_voter && member.is_eligible && !self.drained.contains(&member.id)
+    }
+
     /// The most urgent voter replacement. At equal urgency, `leader` is replaced last.
     pub(crate) fn swap(&self, members: &[Candidate], leader: NodeId) -> Option<VoterSwap> {
+        self.swap_to_data_node(members, leader).or_else(|| self.swap_to_witness(members, leader))
+    }
+
+    /// Gives a witness a vote of the zone that has a majority, if the voters then survive the loss of any
+    /// zone. Nothing less is worth a copy of the data.
+    fn swap_to_witness(&self, members: &[Candidate], leader: NodeId) -> Option<VoterSwap> {
+        let voters = Vec::from_iter(members.iter().filter(|m| m.is_voter));
+        let survives_any_zone = |voters: &[&Candidate]| {
+            voters.iter().all(|of| voters.iter().filter(|m| m.zone == of.zone).count() * 2 < voters.len())
+        };
+        let is_unsettled = voters.iter().any(|m| m.down_for.is_some() || m.zone.is_empty());
+        if is_unsettled || survives_any_zone(&voters) {
+            return None;
+        }
+
+        let is_safe = |(from, to): &(&Candidate, &Candidate)| {
+            let after = Vec::from_iter(voters.iter().map(|m| if m.id == from.id { *to } else { *m }));
+            let witnesses = after.iter().filter(|m| m.role == Role::Witness).count();
+            witnesses * 2 < after.len() && survives_any_zone(&after)
+        };
+        let spares = members.iter().filter(|m| self.is_spare(m, Role::Witness) && !m.zone.is_empty());
+        let pairs = spares.flat_map(|to| voters.iter().map(move |from| (*from, to)));
+        let (from, to) = pairs
+            .filter(is_safe)
+            .min_by_key(|(from, _)| (!self.drained.contains(&from.id), from.id == leader))?;
+        Some(VoterSwap { from: from.id, to: to.id, why: "a zone has a majority of the voters", urgency: 2 })
+    }
+
+    fn swap_to_data_node(&self, members: &[Candidate], leader: NodeId) -> Option<VoterSwap> {
         // The number of voters in a member's zone, not counting the one being replaced.
         let voters_in_zone = |of: &Candidate, without: &Candidate| {
             members.iter().filter(|m| m.is_voter && m.id != without.id && m.zone == of.zone).count()
@@ -82,8 +116,7 @@ impl PlacementPrefs {
             members.iter().any(|m| m.is_voter && is_away(&m.zone)) && !is_injected(Bug::SilentZoneReplaced);
         let all_up = members.iter().all(|m| !m.is_voter || m.down_for.is_none());
         let swap = |from: &Candidate| {
-            let spares =
-                members.iter().filter(|m| !m.is_voter && m.is_eligible && !self.drained.contains(&m.id));
+            let spares = members.iter().filter(|m| self.is_spare(m, Role::Data));
             let to = spares.min_by_key(|to| (voters_in_zone(to, from), to.zone.is_empty()))?;
             let is_lost = !self.replace_after.is_zero() && from.down_for >= Some(self.replace_after);
             let have_zones = !from.zone.is_empty() && !to.zone.is_empty();
@@ -112,12 +145,12 @@ pub(crate) mod tests {
     use super::*;
 
     /// Each word describes a member, with IDs from 1: its zone or `-`, then flags for voter (v), long
-    /// unreachable (s), briefly unreachable (b) and full disk (f).
+    /// unreachable (s), briefly unreachable (b), full disk (f) and witness (w).
     pub(crate) fn members(words: &str) -> Vec<Candidate> {
         let member = |(id, word): (NodeId, &str)| Candidate {
             id,
             zone: word[..1].replace('-', ""),
-            role: Role::Data,
+            role: if word.contains('w') { Role::Witness } else { Role::Data },
             is_voter: word.contains('v'),
             down_for: word
                 .contains(['s', 'b'])
@@ -144,6 +177,20 @@ pub(crate) mod tests {
     fn votes_spread_over_the_zones() {
         assert_eq!(swap("Av Av Bv B C", &[]), Some((2, 5)));
         for members in ["Av Av Bv B -", "Av Bv Cv D", "-v -v -v A", "Av Av Bvb C"] {
+            assert_eq!(swap(members, &[]), None, "{members}");
+        }
+    }
+
+    #[test]
+    fn a_witness_takes_a_vote_only_if_any_zone_may_then_fail() {
+        assert_eq!(swap("Av Av Bv B Cw", &[]), Some((2, 5)));
+        assert_eq!(swap("Av Av Av Bv Bv Cw", &[3]), Some((3, 6)));
+        assert_eq!(swap("Av Av Bv Cw C", &[]), Some((2, 5)), "a data node comes first");
+        assert_eq!(swap("Av Av Bv Cw", &[4]), None, "the witness is drained");
+        assert_eq!(swap("Av Bv Cv Dw", &[1]), None, "it would cost a copy of the data");
+
+        let stable = ["Av Bv Cvw A B", "Av Av Av Cw", "Av Av Bv -w", "Av Av Bvw Cw", "Av Av Bv Cwb"];
+        for members in stable.into_iter().chain(["Av Av Bvb Cw", "-v -v -vs -w"]) {
             assert_eq!(swap(members, &[]), None, "{members}");
         }
     }
