@@ -165,6 +165,21 @@ fn standby_name(view: &RaftView) -> Option<&str> {
     view.members.iter().find(|(id, _)| view.is_standby(**id)).map(|(_, member)| &*member.region)
 }
 
+/// The voters outside the leader's region, unless the voters are changing. Only a recovery leaves any.
+pub(crate) fn voters_in_other_region(view: &RaftView) -> Vec<NodeId> {
+    let region_of =
+        |id: &NodeId| view.members.get(id).map(|member| &member.region).filter(|it| !it.is_empty());
+    let own = view.leader.filter(|id| !view.joint && view.voters.contains(id)).and_then(|id| region_of(&id));
+    let is_elsewhere = |id: &NodeId| own.zip(region_of(id)).is_some_and(|(own, other)| own != other);
+    view.voters.iter().copied().filter(is_elsewhere).collect()
+}
+
+/// Whether a switchover is under way, so that each commit needs a data node of each region.
+fn is_switching(view: &RaftView) -> bool {
+    let has_data_voter = |region: &str| data_nodes(view, region).iter().any(|id| view.voters.contains(id));
+    view.joint && names(view).into_iter().all(has_data_voter)
+}
+
 /// The nodes of a region that have the data and may vote. What a majority of them has stored survives a
 /// takeover.
 fn data_nodes(view: &RaftView, region: &str) -> Vec<NodeId> {
@@ -353,6 +368,14 @@ impl Cluster {
         if !self.has_two_regions() {
             return None;
         }
+        if !voters_in_other_region(&self.consensus().view()).is_empty() {
+            return Some(
+                "both regions have voters, so there is no standby: choose the primary region with QUORATE \
+                 REGION SWITCH"
+                    .to_owned(),
+            );
+        }
+
         let standby = self.regions().into_iter().find(|region| !region.is_primary)?;
         let name = &standby.name;
         let loss_max = self.inner.regions.config.region_loss_max();
@@ -380,6 +403,31 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn voters_in_both_regions_are_a_switchover_only_while_they_change() {
+        let member = |region: &str, role| Member { region: region.to_owned(), role, ..Member::default() };
+        let members = [
+            (1, member("east", Role::Data)),
+            (2, member("east", Role::Witness)),
+            (3, member("west", Role::Data)),
+        ];
+        let judge = |voters: &[NodeId], joint| {
+            let view = RaftView {
+                members: members.clone().into(),
+                voters: voters.to_vec(),
+                leader: Some(3),
+                joint,
+                ..RaftView::default()
+            };
+            (voters_in_other_region(&view), is_switching(&view))
+        };
+
+        assert_eq!(judge(&[2, 3], false), (vec![2], false), "after a recovery");
+        assert_eq!(judge(&[2, 3], true), (vec![], false), "the witness is losing its vote");
+        assert_eq!(judge(&[1, 2, 3], true), (vec![], true));
+        assert_eq!(judge(&[1, 2], false), (vec![], false), "the leader has yet to hand over");
+    }
 
     #[test]
     fn a_majority_has_reached_the_median() {
