@@ -13,7 +13,7 @@ use quorate_replica::{NodeId, RaftView, RegionRequest, RegionResponse, StandbyRe
 use tokio::task::JoinSet;
 
 use super::lag::LagMeter;
-use super::{ATTEMPT_TIMEOUT, LEASE, data_nodes, names, of_majority, standby_name};
+use super::{ATTEMPT_TIMEOUT, LEASE, data_nodes, is_switching, names, of_majority, standby_name};
 use crate::membership::{Cluster, Inner};
 
 /// How often the node checks whether it leads, and how often without a second region.
@@ -25,6 +25,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// A leader that has not heard from a majority for this long sends no reports, so that the standby can take
 /// over.
 const QUORUM_AGE_MS_MAX: u64 = 1000;
+/// A leading witness does not count on a data node that has been silent for this long.
+const DATA_NODE_SILENCE_MAX: Duration = Duration::from_secs(3);
 /// For how long after its start a node looks for new files with lost writes.
 const STARTUP_TIME: Duration = Duration::from_secs(60);
 /// How often the data directory is checked for files with lost writes.
@@ -257,7 +259,11 @@ impl Monitor {
         let report = match standby_name(view) {
             Some(region) => self.report(view, region),
             // During a switchover both regions have every committed entry.
-            None => StandbyReport { time_ms, stored_until_ms: time_ms, ..StandbyReport::default() },
+            None if is_switching(view) => {
+                StandbyReport { time_ms, stored_until_ms: time_ms, ..StandbyReport::default() }
+            }
+            // A recovery has left voters in both regions. An unknown lag rules out an automatic takeover.
+            None => StandbyReport { time_ms, ..StandbyReport::default() },
         };
         self.send_to_members(view, &report, now);
 
@@ -380,7 +386,19 @@ impl Monitor {
     fn is_working_leader(&self, view: &RaftView) -> bool {
         let is_only_voter = view.voters == [self.cluster.node_id()];
         let has_quorum = is_only_voter || view.quorum_ms.is_some_and(|ms| ms < QUORUM_AGE_MS_MAX);
-        view.is_leader && has_quorum && !self.cluster.consensus().identity().timeline().is_detached()
+        let is_detached = self.cluster.consensus().identity().timeline().is_detached();
+        view.is_leader && has_quorum && !is_detached && !self.is_stranded_witness(view)
+    }
+
+    /// Whether this node is a leading witness from whose log no voter with data can catch up. Such voters
+    /// still answer its heartbeats, but nothing commits.
+    fn is_stranded_witness(&self, view: &RaftView) -> bool {
+        let can_catch_up = |id: &NodeId| {
+            !view.is_witness(*id)
+                && view.matched.get(id).is_some_and(|matched| *matched >= view.purged)
+                && self.cluster.consensus().has_heard(*id, DATA_NODE_SILENCE_MAX)
+        };
+        view.is_leader && self.cluster.is_witness() && !view.voters.iter().any(can_catch_up)
     }
 
     /// Tells Raft whether this node needs a lease in order to serve, and when that ends (R176).
@@ -398,6 +416,12 @@ impl Monitor {
         let granted = if is_alone { Some(Instant::now()) } else { self.granted_by_standby(view) };
         if let Some(sent) = granted {
             self.renew(sent);
+        }
+
+        // The standby does not take over while a leader confirms its reads.
+        if has_two_regions && self.is_stranded_witness(view) {
+            self.cluster.consensus().set_region_lease(Some(Instant::now()));
+            return;
         }
 
         let needs_lease = may_be_copy || (has_two_regions && has_arbiter);
