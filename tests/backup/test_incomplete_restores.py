@@ -203,6 +203,21 @@ def test_a_misdated_base_backup_is_replaced_once(tmp_path):
     assert "whole: 2 keys" in run("restore", place)[1]
 
 
+def test_a_single_backup_supersedes_a_misdated_one(tmp_path):
+    place = tmp_path / "backups"
+    with ClockCluster(tmp_path, [*SLOW_ELECTIONS, *TWO_LOGS]) as cluster:
+        nodes = cluster.start(3).nodes
+        node = nodes[0]
+        wait_for_two_logs(node)
+        # Shard 0 is idle, so both backups have the same position in their names.
+        for seconds in (HOUR, 0):
+            set_clocks(nodes, seconds)
+            fill(node, f"{SECOND}{seconds}:", 10)
+            code, text = run("backup", "--addr", f"{node.host}:{node.port}", "--to", place)
+            assert code == 0, text
+    assert "whole: 20 keys" in run("restore", place)[1]
+
+
 def test_an_idle_log_with_a_wrong_time_is_reported(tmp_path):
     place = tmp_path / "backups"
     with ClockCluster(tmp_path, [*SLOW_ELECTIONS, *TWO_LOGS]) as cluster:

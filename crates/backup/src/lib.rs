@@ -112,8 +112,9 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
 fn back_up_once(command: &cli::Backup, saver: &Saver, login: &Login, addr: &str) -> anyhow::Result<()> {
     let mut source = RemoteSource::connect(login, addr)?;
     block_on(source.check_contact(&saver.clock))?;
-    let is_checked = block_on(leave_foreign_chain(&saver.store, &mut source))?;
-    let (positions, bytes) = block_on(save_base(saver, source.snapshot(), login, addr))?;
+    let earlier = block_on(leave_foreign_chain(&saver.store, &mut source))?;
+    let previous = earlier.as_ref().and_then(Listing::highest_base);
+    let (positions, bytes) = block_on(save_base(saver, source.snapshot(), previous, login, addr))?;
     let name = &positions[0];
     if let Store::Bucket(_) = saver.store {
         write_head(&saver.store, &[name], None)?;
@@ -129,7 +130,7 @@ fn back_up_once(command: &cli::Backup, saver: &Saver, login: &Login, addr: &str)
     if command.keep.is_some() {
         // In a chain of another history, the new backup could pass for the oldest.
         anyhow::ensure!(
-            is_checked,
+            earlier.is_some(),
             "the backup is complete, but old backups were not removed (--keep), because they are not checked"
         );
         let removed = Listing::read(&saver.store, Some(&name.cluster))
@@ -139,7 +140,7 @@ fn back_up_once(command: &cli::Backup, saver: &Saver, login: &Login, addr: &str)
     Ok(())
 }
 
-/// Writes one base backup to a local directory.
+/// Writes one base backup to an empty local directory.
 pub fn back_up_to(login: &Login, addr: &str, dir: &std::path::Path) -> anyhow::Result<()> {
     let store = Store::Directory(dir.to_owned());
     let recipients = Recipients::parse(std::iter::empty())?;
@@ -151,21 +152,21 @@ pub fn back_up_to(login: &Login, addr: &str, dir: &std::path::Path) -> anyhow::R
         progress: Progress::default(),
         clock: ClusterClock::default(),
     };
-    block_on(save_base(&saver, RemoteSource::connect(login, addr)?.snapshot(), login, addr))?;
+    block_on(save_base(&saver, RemoteSource::connect(login, addr)?.snapshot(), None, login, addr))?;
     Ok(())
 }
 
 /// Starts a new chain if the location has another history. Backups are ordered by index, so in the old chain
 /// a new one could pass for the oldest: a restore would ignore it, and `--keep` would remove it. Returns
-/// false if the location cannot be listed.
-async fn leave_foreign_chain(store: &Store, source: &mut impl Source) -> anyhow::Result<bool> {
+/// the files of the chain that the backup joins, or `None` if the location cannot be listed.
+async fn leave_foreign_chain(store: &Store, source: &mut impl Source) -> anyhow::Result<Option<Listing>> {
     let chain = source.cluster().await?;
     let listing = match Listing::read(store, Some(&chain)) {
         Ok(listing) => listing,
         // The credentials may permit only writing.
         Err(error) => {
             writeln!(io::stderr(), "quorate: earlier backups are not checked: {error:#}")?;
-            return Ok(false);
+            return Ok(None);
         }
     };
 
@@ -174,24 +175,26 @@ async fn leave_foreign_chain(store: &Store, source: &mut impl Source) -> anyhow:
         source.leave_chain(&chain).await?;
         let warning = history::describe_fork(&chain, &source.cluster().await?, foreign);
         writeln!(io::stderr(), "quorate: {warning}")?;
-        return Ok(true);
+        return Ok(Some(Listing::default()));
     }
     anyhow::ensure!(
         ends.find(Relation::Pending).is_none(),
         "the node has not reached the end of the files in the location: try again, or use another node. \
          After a volume restore, use an empty location"
     );
-    Ok(true)
+    Ok(Some(listing))
 }
 
-/// Writes one base backup. Returns its positions, and its size before compression.
+/// Writes one base backup, whose name sorts after `previous`. Returns its positions, and its size before
+/// compression.
 async fn save_base(
     saver: &Saver,
     mut snapshot: impl Snapshot,
+    previous: Option<&Name>,
     login: &Login,
     addr: &str,
 ) -> anyhow::Result<(Vec<Name>, u64)> {
-    let upload = saver.upload(&mut snapshot, None, &AtomicBool::new(false), |_| {}).await?;
+    let upload = saver.upload(&mut snapshot, previous, &AtomicBool::new(false), |_| {}).await?;
 
     // A connection that was idle during the upload may have been closed.
     let mut source = RemoteSource::connect(login, addr)?;
