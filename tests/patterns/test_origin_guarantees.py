@@ -163,6 +163,19 @@ def test_restore_and_import_leave_out_the_keys_of_an_origin(make_cluster, source
     assert drain(node, source) == {"/u/1"}
 
 
+def test_a_merging_import_deletes_no_cached_row(make_cluster, source, tmp_path):
+    node = make_cluster([origin(source, "write=behind")]).start(1).nodes[0]
+    node.call("HSET", "user:1", "field", "value")
+    quorate("export", tmp_path / "dump.rdb", "--addr", addr(node))
+    node.call("FLUSHALL")
+    source.values["/u/1"] = b"row"
+    assert node.call("GET", "user:1") == b"row"
+
+    assert "left out" in quorate("import", tmp_path / "dump.rdb", "--merge", "--into", addr(node))
+    assert drain(node, source) == set()
+    assert source.values["/u/1"] == b"row"
+
+
 def test_client_side_caching_follows_the_keys_of_an_origin(make_cluster, source):
     node = make_cluster([origin(source)]).start(1).nodes[0]
     source.values |= {"/u/1": b"old", "/u/2": b"old"}

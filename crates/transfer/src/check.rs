@@ -21,9 +21,11 @@ pub(crate) const MODULES_NEED_UPGRADE: &str =
 pub(crate) struct Limits {
     pub(crate) level: &'static Behaviour,
     /// `proto-max-bulk-len`
-    bulk_bytes: usize,
+    pub(crate) bulk_bytes: usize,
     /// The prefixes of the keys in database 0 whose writes the cluster sends to an origin.
     pub(crate) origins: Vec<String>,
+    /// Whether the import replaces keys that the cluster has.
+    pub(crate) merges: bool,
 }
 
 impl Limits {
@@ -37,7 +39,7 @@ impl Limits {
         let config = cluster.call_raw(0, &[b"CONFIG", b"GET", b"proto-max-bulk-len"])?;
         let bulk_bytes = field(&config, "proto-max-bulk-len").and_then(|bytes| bytes.as_str()?.parse().ok());
         let origins = cluster.with_retries(|client| Ok(admin::written_origins(client, "CONFIG")?))?;
-        Ok(Self { level, bulk_bytes: bulk_bytes.unwrap_or(BULK_BYTES_MAX), origins })
+        Ok(Self { level, bulk_bytes: bulk_bytes.unwrap_or(BULK_BYTES_MAX), origins, merges: false })
     }
 
     /// Returns the reason why the cluster would refuse a key.
@@ -61,10 +63,12 @@ impl Limits {
     /// Returns the category under which a key is skipped, or `None` if the cluster accepts it. Without
     /// `may_skip`, a refused key is an error.
     pub(crate) fn check(&self, key: &Key<'_>, may_skip: bool) -> anyhow::Result<Option<String>> {
-        // An origin gets only strings, and the jobs of its queue.
+        // An origin gets strings, and the jobs of its queue. It also gets a deletion if a value of another
+        // type replaces a cached string.
+        let may_change_string = key.is_string() || self.merges;
         let is_sent = |prefix: &String| {
             let is_queue = key.name.strip_prefix(b"origin:") == Some(prefix.as_bytes());
-            is_queue || (key.is_string() && key.name.starts_with(prefix.as_bytes()))
+            is_queue || (may_change_string && key.name.starts_with(prefix.as_bytes()))
         };
         if key.db == 0 && self.origins.iter().any(is_sent) {
             return Ok(Some(

@@ -147,7 +147,8 @@ impl<'a> Source<'a> {
 
     fn check(&mut self, target: &mut Connection, left_out: &LeftOut) -> anyhow::Result<Option<End>> {
         let (mut meter, mut last_db, mut has_unsupported) = (ProgressMeter::new("checking", 0), 0, false);
-        let (limits, mut skipped, now_ms) = (Limits::query(target)?, BTreeSet::new(), wall_ms());
+        let limits = Limits { merges: self.command.merge, ..Limits::query(target)? };
+        let (mut skipped, now_ms) = (BTreeSet::new(), wall_ms());
         let mut libraries = self.command.functions.then(|| with_libraries_of(target)).transpose()?;
         let mut indexes = Saved::default();
         let end = self.read(|item| {
