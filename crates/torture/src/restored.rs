@@ -103,7 +103,13 @@ fn compare(
     stop: &StopFlag,
 ) -> anyhow::Result<Vec<Violation>> {
     let mut cluster = LocalCluster::from_data_dir(&dir.join(RESTORED), free_ports(1)?)?;
-    cluster.start(START_TIMEOUT, stop).context("the restored node")?;
+    if let Err(error) = cluster.start(START_TIMEOUT, stop).context("the restored node") {
+        if stop.is_set() {
+            return Err(error);
+        }
+        // The backups are useless, and the verdicts on the run itself still count.
+        return Ok(vec![Violation::new(Promise::NoLostAck, format!("{error:#}"))]);
+    }
     let id = cluster.nodes()[0].id;
     let mut found = final_state::read(&mut cluster.connect(id, START_TIMEOUT)?, events.iter(), control)?;
     found.at = at;
