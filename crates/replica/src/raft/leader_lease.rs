@@ -15,6 +15,7 @@ use quorate_env::Instant;
 use quorate_inject::inject;
 
 use super::Raft;
+use super::network::AppendTimeouts;
 use super::regions::RegionLease;
 use crate::runtime::adaptive_timeouts::RaftClock;
 use crate::timing::Timing;
@@ -70,6 +71,7 @@ pub(crate) struct Leadership {
     /// Whether the last membership in this node's log makes it a voter.
     pub(crate) is_voter: Arc<AtomicBool>,
     pub(crate) announced: Arc<Announced>,
+    pub(crate) append_timeouts: AppendTimeouts,
     pub(crate) region_lease: RegionLease,
 }
 
@@ -169,7 +171,10 @@ impl Leadership {
             let metrics = metrics.borrow_watched();
             let voters: Vec<NodeId> = metrics.membership_config.membership().voter_ids().collect();
             let needs_quorum = metrics.state == ServerState::Leader && voters.len() > 1;
-            let heard = metrics.last_quorum_acked.map(|at| self.raft_clock.real(at.0));
+            // Heartbeats are no quorum if the entries reach none.
+            let stalled = voters.iter().filter(|id| self.append_timeouts.is_stalled(**id)).count();
+            let acknowledged = metrics.last_quorum_acked.filter(|_| 2 * stalled <= voters.len());
+            let heard = acknowledged.map(|at| self.raft_clock.real(at.0));
             (voters, needs_quorum.then_some((metrics.current_term, heard)))
         };
         self.adapt_to_network(&voters.into_iter().filter(|id| *id != me).collect::<Vec<_>>());

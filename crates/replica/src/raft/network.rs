@@ -3,9 +3,11 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `append_timeout` | adapts the timeout of large requests to a slow link |
 //! | `pipeline` | one replication stream: requests in flight, and the delay of commit-only requests |
 //! | `snapshot` | sends a snapshot, and resumes an interrupted transfer |
 
+mod append_timeout;
 mod pipeline;
 mod snapshot;
 
@@ -32,6 +34,7 @@ use quorate_inject::{Bug, inject, is_injected};
 use quorate_log::{Log, ShardId};
 use tokio::sync::watch;
 
+use self::append_timeout::AppendTimeout;
 use super::flush_reports::FlushReports;
 use super::history::History;
 use super::leader_lease::Announced;
@@ -46,6 +49,7 @@ use crate::transport::messages::{LogStatus, Request, Response};
 use crate::transport::{Class, Connection, Peers};
 use crate::types::{LogId, Member, NodeId, Role, StoredMembership, TypeConfig, Vote};
 
+pub(crate) use append_timeout::AppendTimeouts;
 pub(crate) use snapshot::{SnapshotContents, send_snapshot};
 
 /// The maximum number of append requests in flight on one connection.
@@ -74,6 +78,7 @@ pub(crate) struct Network {
     /// Whether the last membership in this node's log makes it a voter.
     pub(crate) is_voter: Arc<AtomicBool>,
     pub(crate) announced: Arc<Announced>,
+    pub(crate) append_timeouts: AppendTimeouts,
     pub(super) flush_reports: Arc<FlushReports>,
     pub(crate) membership: Arc<Mutex<StoredMembership>>,
     pub(crate) history: Arc<History>,
@@ -109,6 +114,8 @@ impl Network {
             target,
             to_witness: node.role == Role::Witness,
             purpose,
+            append_timeout: Arc::default(),
+            all_timeouts: self.append_timeouts.clone(),
             dial_from: None,
             idle: is_remote.then(Arc::default),
         }
@@ -147,6 +154,8 @@ pub(crate) struct PeerClient {
     target: NodeId,
     to_witness: bool,
     purpose: Purpose,
+    append_timeout: Arc<AppendTimeout>,
+    all_timeouts: AppendTimeouts,
     /// The earliest time to reconnect after a failure. Without it, openraft would retry with every new entry.
     dial_from: Option<Instant>,
     /// For a remote member: a connection for the next stream. openraft starts a stream for each step of its
@@ -246,6 +255,8 @@ impl PeerClient {
         let announced = self.announced.clone();
         let learner_sync = self.learner_sync.clone();
         let flush_reports = self.flush_reports.clone();
+        let append_timeout = self.append_timeout.clone();
+        self.all_timeouts.register(target, &append_timeout);
         let task = async move {
             let is_too_far_behind = pin!(too_far_behind.changed());
             let pumped = tokio::select! {
@@ -260,6 +271,7 @@ impl PeerClient {
                     &announced,
                     &learner_sync,
                     &flush_reports,
+                    &append_timeout,
                     is_follower_waiting,
                     record_acknowledged,
                 ) => pumped,

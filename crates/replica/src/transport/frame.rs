@@ -151,13 +151,18 @@ impl<W: AsyncWrite + Unpin> MessageWriter<W> {
     }
 
     /// Writes the buffered messages. Not cancel-safe: after a cancellation the connection is unusable.
-    pub(crate) async fn flush(&mut self) -> io::Result<()> {
+    pub(crate) fn flush(&mut self) -> impl Future<Output = io::Result<()>> {
+        self.flush_with_progress(|| {})
+    }
+
+    /// As [`Self::flush`]. Calls `on_frame` whenever it has written a frame of a large message.
+    pub(crate) async fn flush_with_progress(&mut self, on_frame: impl Fn() + Sync) -> io::Result<()> {
         self.timeline.as_ref().map_or(Ok(()), TimelineGuard::check)?;
         let mut from = 0;
         while let Some((at, parts)) = self.large.pop_front() {
             self.io.write_all(&self.buf[from..at]).await?;
             from = at;
-            write_large(&mut self.io, &parts).await?;
+            write_large(&mut self.io, &parts, &on_frame).await?;
         }
         self.large_bytes = 0;
         self.io.write_all(&self.buf[from..]).await?;
@@ -170,12 +175,17 @@ impl<W: AsyncWrite + Unpin> MessageWriter<W> {
 }
 
 /// Writes a large message, and yields after each frame.
-async fn write_large<W: AsyncWrite + Unpin>(io: &mut W, parts: &[Bytes]) -> io::Result<()> {
+async fn write_large<W: AsyncWrite + Unpin>(
+    io: &mut W,
+    parts: &[Bytes],
+    on_frame: &(dyn Fn() + Sync),
+) -> io::Result<()> {
     let mut cutter = Framer::new(parts.iter().map(Bytes::len).sum());
     let mut frame = Vec::with_capacity(HEADER_BYTES + FRAME_BYTES_MAX);
     let (mut parts, mut rest) = (parts.iter(), &[][..]);
     while cutter.next(&mut frame, &mut rest, || parts.next().map(AsRef::as_ref)) {
         io.write_all(&frame).await?;
+        on_frame();
         frame.clear();
         tokio::task::yield_now().await;
     }

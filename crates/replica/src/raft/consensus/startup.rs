@@ -244,7 +244,9 @@ impl Consensus {
         let is_voter = Arc::<AtomicBool>::default();
         let announced = storage.announced.clone();
         let disk_stall = storage.disk_stall.clone();
+        let append_timeouts = crate::raft::network::AppendTimeouts::default();
         let network = Network {
+            append_timeouts: append_timeouts.clone(),
             announced: announced.clone(),
             flush_reports: storage.flush_reports.clone(),
             history: history.clone(),
@@ -292,6 +294,7 @@ impl Consensus {
             is_silent,
             is_voter,
             announced,
+            append_timeouts,
             region_lease,
         };
         let probe = Arc::new(Mutex::new(Probe { pace: timing.shared(), ..Probe::default() }));

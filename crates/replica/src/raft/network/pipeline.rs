@@ -7,7 +7,8 @@
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use openraft::raft::AppendEntriesRequest;
 use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 
-use super::{Appended, NS_PER_BYTE, PIPELINE_MAX, STALL_TIMEOUT, screen_result};
+use super::append_timeout::AppendTimeout;
+use super::{Appended, PIPELINE_MAX, STALL_TIMEOUT, screen_result};
 use crate::raft::flush_reports::{FlushReports, SentRequest};
 use crate::raft::leader_lease::Announced;
 use crate::raft::learner_sync::LearnerSync;
@@ -37,6 +39,7 @@ type Append = AppendEntriesRequest<TypeConfig>;
 
 /// An append message that awaits its response.
 struct InFlight<'a> {
+    /// When the socket has accepted it. For the oldest message, the last response counts too.
     sent: Instant,
     /// The vote of the leader that sent it.
     vote: Vote,
@@ -93,26 +96,35 @@ impl<'a> Pipeline<'a> {
         self.held.take().expect("checked by the guard")
     }
 
-    /// When to check again that the follower responds. Fails if the oldest response is overdue.
-    fn next_stall_check(&self) -> io::Result<Instant> {
+    /// When to check again that the follower responds. `None` if the oldest response is overdue.
+    fn next_stall_check(&self) -> Option<Instant> {
         let now = Instant::now();
         let oldest = self.outstanding.front().expect("checked by the guard");
         let deadline = oldest.sent + oldest.timeout;
-        if now >= deadline {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        Ok(deadline.min(now + STALL_TIMEOUT))
+        (now < deadline).then(|| deadline.min(now + STALL_TIMEOUT))
     }
 
-    /// Records a request that was encoded to `bytes` bytes. Returns its timeout.
+    /// How long the socket may accept nothing. Its buffer may be full of an earlier, larger message.
+    fn write_timeout(&self) -> Duration {
+        self.outstanding.iter().map(|message| message.timeout).max().unwrap_or(STALL_TIMEOUT)
+    }
+
+    /// The error that ends a stream whose follower makes no progress.
+    fn time_out(&self, append_timeout: &AppendTimeout) -> io::Error {
+        append_timeout.record_timeout(self.sent_up_to.map_or(0, |last| last.index));
+        io::ErrorKind::TimedOut.into()
+    }
+
+    /// Records a request that was encoded to `bytes` bytes.
     #[inline]
     fn record_sent(
         &mut self,
         append: &Append,
         bytes: usize,
+        timeout: Duration,
         learner_sync: &LearnerSync,
         flush_reports: &'a FlushReports,
-    ) -> Duration {
+    ) {
         debug_assert!(self.held.is_none(), "a request overtakes a held one");
         debug_assert!(self.outstanding.len() < PIPELINE_MAX, "too many requests are in flight");
 
@@ -123,7 +135,6 @@ impl<'a> Pipeline<'a> {
             self.large = None;
         }
 
-        let timeout = STALL_TIMEOUT + Duration::from_nanos(bytes as u64 * NS_PER_BYTE);
         let sent = Instant::now();
 
         let end = last_entry.or(append.prev_log_id);
@@ -137,7 +148,22 @@ impl<'a> Pipeline<'a> {
             _ => None,
         };
         self.outstanding.push_back(InFlight { sent, vote: append.vote, timeout, is_repetition, request });
-        timeout
+    }
+}
+
+/// Completes a write. Returns `None` if it has not set `has_progressed` for the time `timeout`.
+async fn while_progressing(
+    mut write: Pin<&mut impl Future<Output = io::Result<()>>>,
+    has_progressed: &AtomicBool,
+    timeout: Duration,
+) -> Option<io::Result<()>> {
+    loop {
+        has_progressed.store(false, Ordering::Relaxed);
+        match quorate_env::timeout(timeout, write.as_mut()).await {
+            Ok(written) => return Some(written),
+            Err(_) if has_progressed.load(Ordering::Relaxed) => {}
+            Err(_) => return None,
+        }
     }
 }
 
@@ -153,6 +179,7 @@ pub(super) async fn pump<S>(
     announced: &Announced,
     learner_sync: &LearnerSync,
     flush_reports: &FlushReports,
+    append_timeout: &AppendTimeout,
     is_follower_waiting: impl Fn() -> bool,
     record_acknowledged: impl Fn(u64, u64) -> io::Result<()>,
 ) -> io::Result<Option<Connection>>
@@ -185,6 +212,7 @@ where
                     if !pipeline.is_response_withheld {
                         if let Ok(Some(last)) = &result {
                             record_acknowledged(answered.vote.leader_id.term, last.index)?;
+                            append_timeout.record_acknowledged(last.index);
                         }
                         // The follower ends the stream after a refusal.
                         if answers.send(Ok(result)).await.is_err() || is_refused {
@@ -192,6 +220,9 @@ where
                         }
                     }
                     next = reader.inner().buffered()?;
+                }
+                if let Some(oldest) = pipeline.outstanding.front_mut() {
+                    oldest.sent = Instant::now();
                 }
                 continue;
             }
@@ -218,7 +249,8 @@ where
             () = &mut closed => return Ok(None),
             () = &mut commit_due, if pipeline.held.is_some() => pipeline.take_held(),
             () = &mut stall_check, if !pipeline.is_idle() => {
-                let next_check = pipeline.next_stall_check()?;
+                let next_check = pipeline.next_stall_check();
+                let next_check = next_check.ok_or_else(|| pipeline.time_out(append_timeout))?;
                 stall_check.inner().as_mut().reset(next_check);
                 continue;
             }
@@ -231,14 +263,23 @@ where
         // Before the message leaves: no inline read may be older than a reply of the follower.
         announced.commit(append.leader_commit);
         encode_append(&mut writer, &append);
-        let timeout = pipeline.record_sent(&append, writer.buffered_bytes(), learner_sync, flush_reports);
+        let bytes = writer.buffered_bytes();
+        pipeline.record_sent(&append, bytes, append_timeout.of(bytes), learner_sync, flush_reports);
 
         // The socket nearly always accepts the message at once, which needs no timer.
-        let mut flush = pin!(writer.flush());
+        let has_progressed = AtomicBool::new(false);
+        let mut flush = pin!(writer.flush_with_progress(|| has_progressed.store(true, Ordering::Relaxed)));
         match poll_fn(|cx| Poll::Ready(flush.as_mut().poll(cx))).await {
             Poll::Ready(flushed) => flushed?,
             Poll::Pending => {
-                quorate_env::timeout(timeout, flush).await.map_err(|_| io::ErrorKind::TimedOut)??
+                let flushed = tokio::select! {
+                    biased;
+                    flushed = while_progressing(flush, &has_progressed, pipeline.write_timeout()) => flushed,
+                    // openraft delays its other work until a closed stream has dropped `input`.
+                    () = &mut closed => return Ok(None),
+                };
+                flushed.ok_or_else(|| pipeline.time_out(append_timeout))??;
+                pipeline.outstanding.back_mut().expect("it was just recorded").sent = Instant::now();
             }
         }
 

@@ -1,0 +1,119 @@
+"""Paths between nodes that pass heartbeats, but not everything else."""
+
+import asyncio
+import contextlib
+import os
+
+import pytest
+from support.bus_relay import BusRelay
+from support.cluster import eventually
+from support.resp_client import ErrorReply
+
+pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
+
+
+class FaultyPaths(BusRelay):
+    def __init__(self, cluster):
+        super().__init__(cluster)
+        # The node whose bus port a firewall blocks. Its own calls pass.
+        self.firewalled = None
+        self.bytes_per_second = None
+        # A connection hangs when it carries more than this at once, as on a path with a lower MTU.
+        self.packet_bytes_max = 1 << 16
+
+    async def _copy(self, reader, writer, ends):
+        is_hanging = False
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while data := await reader.read(1 << 16):
+                while self.firewalled and self.firewalled.number == ends[1]:
+                    await asyncio.sleep(0.05)
+                if self.bytes_per_second:
+                    await asyncio.sleep(len(data) / self.bytes_per_second)
+                is_hanging |= len(data) > self.packet_bytes_max
+                if not is_hanging:
+                    writer.write(data)
+                    await writer.drain()
+
+
+@pytest.fixture
+def paths(make_cluster):
+    with contextlib.closing(FaultyPaths(make_cluster())) as paths:
+        paths.start(3)
+        yield paths
+
+
+@pytest.fixture
+def cluster(paths):
+    return paths.cluster
+
+
+def can_write(node):
+    return node.call("SET", "key", 1, timeout=30) == "OK"
+
+
+def test_a_large_value_passes_a_slow_link(cluster, paths):
+    leader = cluster.leader()
+    paths.bytes_per_second = 2_000_000
+    with contextlib.suppress(ErrorReply):
+        leader.call("SET", "large", os.urandom(16_000_000), timeout=60)
+    eventually(lambda: can_write(leader), "writes resume", timeout=120)
+
+
+def test_a_leader_whose_entries_reach_nobody_is_replaced(cluster, paths):
+    leader = cluster.leader()
+    followers = cluster.others(leader)
+    paths.packet_bytes_max = 20_000
+    with contextlib.suppress(ErrorReply):
+        leader.call("SET", "large", "x" * 60_000, timeout=60)
+    cluster.leader(among=followers, not_=leader, timeout=90)
+
+
+def test_a_leader_that_nobody_can_call_is_replaced(cluster, paths):
+    leader = cluster.leader()
+    paths.firewalled = leader
+    eventually(lambda: all(map(can_write, cluster.others(leader))), "the other nodes serve", timeout=90)
+    assert "do not reach it" in leader.log()
+
+
+def test_a_follower_that_gets_no_entries_makes_its_clients_leave(cluster, paths):
+    follower = cluster.others(cluster.leader())[0]
+    paths.firewalled = follower
+    eventually(lambda: "no quorum: disconnecting" in follower.log(), "the node makes its clients leave", timeout=60)
+    with pytest.raises(ErrorReply, match="NOQUORUM"):
+        follower.call("SET", "refused", 1)
+    paths.firewalled = None
+    eventually(lambda: can_write(follower) and "has a quorum again" in follower.log(), "the node serves again")
+
+
+@pytest.mark.parametrize(
+    ("revocation", "login"),
+    [
+        (["ACL", "SETUSER", "app", "resetpass", ">new"], ["AUTH", "app", "old"]),
+        (["ACL", "SETUSER", "app", "off"], ["AUTH", "app", "old"]),
+        (["CONFIG", "SET", "requirepass", "new"], ["PING"]),
+    ],
+)
+def test_a_login_during_a_partition_does_not_outlast_its_revocation(cluster, paths, revocation, login):
+    leader = cluster.leader()
+    lagging = cluster.others(leader)[0]
+    lagging.call("CONFIG", "SET", "quorum-loss-disconnect", "no")
+    leader.call("ACL", "SETUSER", "app", "on", ">old", "~*", "+@all")
+    with lagging.connect(timeout=60) as earlier:
+        earlier.call(*login)
+        earlier.call("GET", "key")
+        earlier.call("GET", "key")
+
+        paths.firewalled = lagging
+        leader.call(*revocation)
+        with pytest.raises(ErrorReply):
+            earlier.call("GET", "key")
+
+        with lagging.connect(timeout=60) as later:
+            later.call(*login)
+            if login[0] == "AUTH":
+                with pytest.raises(ErrorReply, match="NOQUORUM"):
+                    later.call("SET", "key", 1)
+            paths.firewalled = None
+            with pytest.raises((OSError, EOFError)):
+                later.receive()
+        eventually(lambda: earlier.call("GET", "key") is None, "the earlier login stays, as in Redis")
