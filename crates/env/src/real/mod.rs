@@ -6,6 +6,7 @@
 //! - `net`: TCP.
 //! - `local`: Unix sockets.
 //! - `io_threads`: threads that serve client connections.
+//! - `resolver`: name lookups.
 //! - `random`: the random number generator.
 
 mod direct;
@@ -15,6 +16,7 @@ mod io_threads;
 mod local;
 mod net;
 mod random;
+mod resolver;
 
 use std::io;
 use std::sync::Arc;

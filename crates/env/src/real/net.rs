@@ -120,7 +120,7 @@ pub fn listen_on(socket: TcpSocket, options: ListenOptions) -> io::Result<Box<dy
 }
 
 async fn connect(addr: &str, keepalive: Keepalive) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(addr).await?;
+    let stream = TcpStream::connect(&*super::resolver::SYSTEM.resolve(addr).await?).await?;
     set_socket_options(&stream, keepalive)?;
     Ok(stream)
 }
