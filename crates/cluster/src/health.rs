@@ -71,6 +71,8 @@ pub(crate) struct Health {
     disk_hangs: AtomicBool,
     /// Such an fsync is late.
     is_disk_suspect: AtomicBool,
+    /// The other voters answer this node, but cannot call it.
+    is_unreachable: AtomicBool,
     /// Too few voters have free disk space.
     is_full: AtomicBool,
     /// The bytes of deletions that this node may still log, until the next check of the disks.
@@ -103,6 +105,15 @@ impl Health {
         self.disk_hangs.swap(hangs, Ordering::Relaxed)
     }
 
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.is_unreachable.load(Ordering::Relaxed)
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_unreachable(&self, is_unreachable: bool) -> bool {
+        self.is_unreachable.swap(is_unreachable, Ordering::Relaxed)
+    }
+
     /// Whether the node has started and is not stopping.
     pub(crate) fn is_serving(&self) -> bool {
         self.phase.load(Ordering::Relaxed) == SERVING
@@ -110,12 +121,13 @@ impl Health {
 }
 
 impl Cluster {
-    /// Whether this node should give up leadership: it is stopping, drained or a witness, or its disk hangs
-    /// or is low on space.
+    /// Whether this node should give up leadership: it is stopping, drained, unreachable or a witness, or
+    /// its disk hangs or is low on space.
     pub(crate) fn should_step_down(&self) -> bool {
         self.health().phase.load(Ordering::Relaxed) == STOPPING
             || self.is_drained(self.node_id())
             || self.is_witness()
+            || self.health().is_unreachable()
             || self.health().disk_hangs()
             || self.consensus().disk_space().is_some_and(|room| room.is_short)
     }

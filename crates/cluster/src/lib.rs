@@ -8,6 +8,7 @@
 //! - `redundancy`: warns when only one copy of the data is left.
 //! - `disk_space`: rejects writes before the disks fill up.
 //! - `hanging_disk`: makes a node whose log is no longer fsynced warn, and stop leading.
+//! - `one_way_partition`: does the same for a node that the other voters cannot call.
 //! - `placement`: where voters and leaders belong ([`PlacementPrefs`]), and which nodes host which shards
 //!   ([`ReplicaPlacement`]).
 //! - [`shards`]: the Raft groups and replicas of a node's shards.
@@ -22,6 +23,7 @@ pub mod config;
 pub(crate) mod disk_space;
 pub(crate) mod failure_detector;
 mod hanging_disk;
+mod one_way_partition;
 mod health;
 pub(crate) mod hot_keys;
 mod membership;

@@ -14,13 +14,15 @@
 //! | `join` | admits a new node as a learner |
 //! | `admin` | executes requests: promotion, removal, leadership transfer, new addresses |
 //! | `voters` | decides which members vote, and changes the voters |
+//! | `changesets` | makes a node that leaves an active-active region pass on its changesets |
 
 mod admin;
+mod changesets;
 mod join;
 mod voters;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -53,9 +55,12 @@ const ADMIN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A learner at most this many entries behind counts as caught up. It gets the rest while the change commits.
 pub(crate) const CAUGHT_UP_ENTRIES: u64 = 200;
 
-/// Whether a member has nearly the whole log, as its leader sees it.
+/// Whether a member has nearly the whole log, as its leader sees it. One that needs a snapshot has not,
+/// however few entries it lacks.
 pub(crate) fn has_caught_up(view: &RaftView, id: NodeId) -> bool {
-    view.matched.get(&id).is_some_and(|matched| matched + CAUGHT_UP_ENTRIES >= view.last)
+    view.matched
+        .get(&id)
+        .is_some_and(|matched| *matched >= view.purged && matched + CAUGHT_UP_ENTRIES >= view.last)
 }
 
 /// Whether every majority of these voters includes a node with data, so that witnesses alone cannot commit.
@@ -76,6 +81,8 @@ pub(crate) struct Inner {
     /// Serializes membership changes.
     pub(crate) change_lock: tokio::sync::Mutex<()>,
     everysec: AtomicBool,
+    /// See [`Cluster::set_changesets_complete`]. 0 while this node lacks changesets.
+    changesets_complete: AtomicU64,
     pub(crate) health: Health,
     failure_detector: FailureDetector,
     pub(crate) upgrade: Upgrade,
@@ -108,6 +115,7 @@ impl Cluster {
             sizes: Mutex::default(),
             prefs: Mutex::default(),
             leaving: Mutex::default(),
+            changesets_complete: AtomicU64::new(0),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -213,9 +221,11 @@ impl Cluster {
         let mut reported_error = String::new();
         let mut due = quorate_env::Instant::now();
         let mut sync_progress = crate::hanging_disk::SyncProgress::default();
+        let mut uncalled_since = None;
         for tick in 1..=u64::MAX {
             clock::tick(POLL_INTERVAL).await;
             self.check_sync_progress(&mut sync_progress);
+            self.check_incoming_calls(&mut uncalled_since);
 
             let why = self.inner.adjust_voters().await.err().unwrap_or_default();
             if !why.is_empty() && why != reported_error {
@@ -382,6 +392,9 @@ impl ClusterHandler for Inner {
     }
 
     fn monitor(&self, query: &str) -> Option<String> {
+        if query == changesets::QUERY {
+            return Some(self.changesets_complete.load(Ordering::Relaxed).to_string());
+        }
         self.monitor.answer(query)
     }
 

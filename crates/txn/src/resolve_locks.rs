@@ -231,7 +231,7 @@ async fn resolve_lock(
 /// Transfers the leadership of `shard` whenever this node has been cut off from the coordinator shard for
 /// long. One broken link between their leaders would otherwise keep the locks. Never returns.
 async fn hand_over_while_cut_off(node: Rc<Gateway>, coordinator: usize, shard: usize) {
-    for attempt in 0.. {
+    for attempt in 0..=usize::MAX {
         clock::sleep(CUT_OFF_TIME).await;
         let group = |number: usize| node.shards.opened().get(number).map(|log| log.consensus().clone());
         let (Some(own), Some(of_coordinator)) = (group(shard), group(coordinator)) else { continue };

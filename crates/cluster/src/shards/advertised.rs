@@ -12,6 +12,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_replica::{NodeId, RaftView};
 
 use crate::membership::Cluster;
+use crate::one_way_partition::CALL_GAP_MAX;
 
 /// The prefix of the replicated settings by which nodes say that they are stopping. A node removes its own
 /// when it is ready again.
@@ -26,8 +27,8 @@ pub struct Advertiser(BTreeMap<NodeId, (Instant, u64)>);
 
 impl Advertiser {
     /// The advertised replicas of the `count` shards in the log that `view` describes, given the `current`
-    /// ones. A node is replaced if it is drained, is stopping, is outside `leader-zone`, or has not answered
-    /// a heartbeat for `silence`.
+    /// ones. A node is replaced if it is drained, is stopping, is outside `leader-zone`, has not answered a
+    /// heartbeat for `silence`, or cannot call the leader.
     pub fn choose(
         &mut self,
         cluster: &Cluster,
@@ -46,6 +47,7 @@ impl Advertiser {
         let responds = |id: &NodeId| {
             *id == me
                 || cluster.consensus().has_heard(*id, silence)
+                    && cluster.consensus().uncalled_for(*id) <= CALL_GAP_MAX
                 || is_injected(Bug::SilentReplicaStaysAdvertised)
         };
         self.0.retain(|id, _| eligible.contains(id) && responds(id) && !is_stopping(*id));

@@ -43,14 +43,14 @@ impl Cluster {
         let (first, view) = (self.consensus(), self.consensus().view());
         let wanted = self.inner.prefs().leaders(&view);
         // Nodes of the oldest cluster version cannot be asked whether they would lead (R86).
-        let disk_hangs = self.health().disk_hangs();
-        let is_wanted = wanted.contains(&self.node_id()) && !disk_hangs;
+        let is_faulty = self.health().disk_hangs() || self.health().is_unreachable();
+        let is_wanted = wanted.contains(&self.node_id()) && !is_faulty;
         if !view.is_leader || view.joint || is_wanted || first.level() == OLDEST {
             return;
         }
         if self.is_witness() {
             self.transfer_to_fittest(first, LeaderFitness::Unwilling).await;
-        } else if disk_hangs || self.is_drained(self.node_id()) {
+        } else if is_faulty || self.is_drained(self.node_id()) {
             self.transfer_to_fittest(first, LeaderFitness::Far).await;
         } else if let Some(preferred) =
             wanted.into_iter().find(|id| first.has_heard(*id, crate::failure_detector::MEMBER_TIMEOUT))

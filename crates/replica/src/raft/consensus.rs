@@ -170,6 +170,12 @@ impl Consensus {
         self.freshness.unconfirmed_since()
     }
 
+    /// For how long a member has sent no request to this node, in any shard.
+    #[must_use]
+    pub fn uncalled_for(&self, id: NodeId) -> Duration {
+        self.peers.uncalled_for(id)
+    }
+
     /// This node's status, as of a moment ago.
     pub fn own_probe(&self) -> Probe {
         self.probe.lock().expect("not poisoned").clone()
@@ -213,6 +219,12 @@ impl Consensus {
     #[must_use]
     pub fn failing_handshakes(&self) -> Vec<(NodeId, String)> {
         self.peers.rejections()
+    }
+
+    /// Whether something answers at a member's address, but fails the handshake.
+    #[must_use]
+    pub fn is_refused_at_address(&self, id: NodeId) -> bool {
+        self.peers.is_refused(id) || self.failing_handshakes().iter().any(|(other, _)| *other == id)
     }
 
     /// Reads the cluster secrets from the data directory again. Returns whether a rotation is in progress.

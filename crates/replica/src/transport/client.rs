@@ -20,6 +20,7 @@ use super::frame::{MESSAGE_BYTES_MAX, MessageReader, MessageWriter};
 use super::handshake::{self, PeerInfo};
 use super::messages::{Request, Response};
 use super::peer_promises::PeerPromises;
+use super::peer_run::PeerRun;
 use super::rejection::Rejection;
 use super::round_trip::RoundTripEstimator;
 use super::subscribers::ClusterSubscribers;
@@ -69,7 +70,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Sends the only request of this connection, which has ID 1.
-    pub(super) async fn call_once(mut self, request: &Request) -> io::Result<Response> {
+    pub(crate) async fn call_once(mut self, request: &Request) -> io::Result<Response> {
         self.writer.push(&[&1u64.to_le_bytes(), &encode(request)]);
         self.writer.flush().await?;
         let message = timeout(Duration::from_secs(30), self.reader.next())
@@ -184,6 +185,9 @@ struct Route {
     is_down: Arc<AtomicBool>,
     rejection: Rejection,
     round_trip: RoundTripEstimator,
+    run: PeerRun,
+    /// When the peer has last sent a control request to this node, or else when the route was made.
+    called_at: Mutex<Instant>,
 }
 
 struct Peer {
@@ -235,8 +239,9 @@ impl Peers {
         let peer = links.entry(id).or_insert_with(|| {
             let route = self.make_route(id, member);
             let subscriber_task = is_first.then(|| {
+                let (addr, run) = (route.addr.clone(), route.run.clone());
                 let subscriber_task =
-                    self.subscriber_counts.clone().send_counts(self.dialer.clone(), id, route.addr.clone());
+                    self.subscriber_counts.clone().send_counts(self.dialer.clone(), id, addr, run);
                 AbortOnDrop(tokio::spawn(subscriber_task).abort_handle())
             });
             let (home, waits_since, missed, refused) = Default::default();
@@ -266,7 +271,7 @@ impl Peers {
         }
         let addr = Arc::new(Mutex::new(member.bus.clone()));
         let (is_down, estimator) = (Arc::<AtomicBool>::default(), RoundTripEstimator::default());
-        let rejection = Rejection::default();
+        let (rejection, run) = (Rejection::default(), PeerRun::default());
         let control = ControlConnection::start(Link {
             dialer: Dialer { identity: self.first.clone(), ..self.dialer.clone() },
             to,
@@ -274,10 +279,13 @@ impl Peers {
             is_down: is_down.clone(),
             rejection: rejection.clone(),
             round_trip: estimator.clone(),
+            peer_run: run.clone(),
             clock: self.clock.clone(),
             promises: self.promises.clone(),
         });
-        let route = Arc::new(Route { addr, control, is_down, rejection, round_trip: estimator });
+        let called_at = Mutex::new(Instant::now());
+        let route =
+            Arc::new(Route { addr, control, is_down, rejection, round_trip: estimator, run, called_at });
         routes.insert(to, Arc::downgrade(&route));
         route
     }
@@ -302,6 +310,18 @@ impl Peers {
     /// Records that a member is waiting for a commit, because it forwarded a batch or requested a read index.
     pub(crate) fn note_waiting(&self, id: NodeId) {
         self.with_peer(id, |peer| peer.waits_since = Some(Instant::now()));
+    }
+
+    /// Records a control request of a member.
+    pub(crate) fn note_called(&self, id: NodeId) {
+        if let Ok(route) = self.route(id) {
+            *route.called_at.lock().expect("not poisoned") = Instant::now();
+        }
+    }
+
+    /// For how long a member has sent no control request to this node. Zero for an unknown node.
+    pub(crate) fn uncalled_for(&self, id: NodeId) -> Duration {
+        self.route(id).map_or(Duration::ZERO, |route| route.called_at.lock().expect("not poisoned").elapsed())
     }
 
     /// Whether a member has recently waited for a commit.
@@ -329,12 +349,17 @@ impl Peers {
 
     /// Whether a member has refused this node at the last handshake, or this node has refused it.
     pub(crate) fn is_refused(&self, id: NodeId) -> bool {
-        self.route(id).is_ok_and(|route| route.rejection.is_by_identity())
+        self.route(id).is_ok_and(|route| route.rejection.may_be_rolled_back())
     }
 
     /// The address at which a member is called.
     pub(crate) fn addr_of(&self, id: NodeId) -> io::Result<String> {
         Ok(self.route(id)?.addr.lock().expect("not poisoned").clone())
+    }
+
+    /// Notices the restarts of a member. For an unknown node it notices none.
+    pub(super) fn run_of(&self, id: NodeId) -> PeerRun {
+        self.route(id).map(|route| route.run.clone()).unwrap_or_default()
     }
 
     /// The other members of any shard.
@@ -453,6 +478,7 @@ struct Link {
     is_down: Arc<AtomicBool>,
     rejection: Rejection,
     round_trip: RoundTripEstimator,
+    peer_run: PeerRun,
     clock: Arc<Clock>,
     promises: Arc<PeerPromises>,
 }
@@ -496,7 +522,8 @@ impl ControlConnection {
 }
 
 async fn run_rpc(link: Link, mut calls: mpsc::Receiver<Call>) {
-    let Link { dialer, to, addr, is_down, rejection, round_trip: estimator, clock, promises } = link;
+    let Link { dialer, to, addr, is_down, rejection, round_trip: estimator, peer_run, clock, promises } =
+        link;
     let mut refused = String::new();
     while let Some(first) = calls.recv().await {
         let target = addr.lock().expect("not poisoned").clone();
@@ -507,6 +534,7 @@ async fn run_rpc(link: Link, mut calls: mpsc::Receiver<Call>) {
                 is_down.store(false, Ordering::Relaxed);
                 refused.clear();
                 let run = connection.run;
+                peer_run.record(run);
                 let note =
                     |call: &PendingCall, ControlResponse { group, response, shown_ms }: ControlResponse| {
                         promises.record_response(to, run, &response);
@@ -702,18 +730,12 @@ async fn run_connection(
 }
 
 /// Sends one request, on a dedicated connection, to a node whose ID is unknown.
-/// `request_for` gets the highest cluster version that the peer supports.
-pub(crate) async fn join_rpc(
-    dialer: &Dialer,
-    addr: &str,
-    request_for: impl FnOnce(u16) -> Request,
-) -> io::Result<Response> {
+pub(crate) async fn join_rpc(dialer: &Dialer, addr: &str, request: &Request) -> io::Result<Response> {
     let c = match dialer.dial(0, addr, Class::Join).await {
         Err(error) if Denied::is(&error) => {
             return Ok(Response::Refused(format!("refused by {addr}: {error}")));
         }
         connection => connection?,
     };
-    let request = request_for(c.max_level);
-    c.call_once(&request).await
+    c.call_once(request).await
 }

@@ -10,9 +10,9 @@
 //! |---|---|
 //! | `frame`, `messages`, `append`, `regions`, `history` | the wire format |
 //! | `handshake`, `keyring`, `connection_limit`, `rejection` | authentication, secret rotation, and their limits and diagnostics |
-//! | `retired_secrets` | reaches former members that have missed a rotation |
+//! | `retired_secrets` | reaches nodes that have missed a rotation, or were restored from before it |
 //! | `client` | outgoing connections and requests; the server is `raft::rpc_server` |
-//! | `keepalive`, `round_trip` | dead-peer detection and round-trip times |
+//! | `keepalive`, `peer_run`, `round_trip` | dead-peer detection and round-trip times |
 //! | `peer_promises` | limits the leader lease to what the peers have promised |
 //! | `identify` | asks which node is at an address |
 //! | `repair` | fetches a good copy of damaged data |
@@ -36,6 +36,7 @@ mod keyring;
 pub(crate) mod malformed_tests;
 pub(crate) mod messages;
 pub(crate) mod peer_promises;
+mod peer_run;
 mod pipe;
 pub(crate) mod publish;
 pub(crate) mod regions;
@@ -111,30 +112,55 @@ pub(crate) struct Hello {
 #[derive(Debug)]
 pub(crate) struct Denied {
     why: String,
+    kind: DenialKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum DenialKind {
     /// The peer has proven that it knows the secret. Otherwise the reason cannot be trusted.
-    proven: bool,
+    Proven,
+    /// The peer claims that it has another secret.
+    WrongSecret,
+    Unproven,
 }
 
 impl Denied {
     /// A rejection by an authenticated member.
     pub(crate) fn proven(why: String) -> io::Error {
-        io::Error::new(io::ErrorKind::PermissionDenied, Self { why, proven: true })
+        Self::error(why, DenialKind::Proven)
     }
 
     /// A rejection by an unauthenticated peer.
     pub(crate) fn unproven(why: String) -> io::Error {
-        io::Error::new(io::ErrorKind::PermissionDenied, Self { why, proven: false })
+        Self::error(why, DenialKind::Unproven)
+    }
+
+    /// A rejection of this node's secret.
+    fn wrong_secret(why: String) -> io::Error {
+        Self::error(why, DenialKind::WrongSecret)
+    }
+
+    fn error(why: String, kind: DenialKind) -> io::Error {
+        io::Error::new(io::ErrorKind::PermissionDenied, Self { why, kind })
+    }
+
+    fn kind_of(error: &io::Error) -> Option<DenialKind> {
+        Some(error.get_ref()?.downcast_ref::<Self>()?.kind)
     }
 
     /// Whether `error` is a rejection.
     pub(crate) fn is(error: &io::Error) -> bool {
-        error.get_ref().is_some_and(|inner| inner.is::<Self>())
+        Self::kind_of(error).is_some()
     }
 
     /// Whether `error` is a rejection by an authenticated member.
     pub(crate) fn is_proven(error: &io::Error) -> bool {
-        let denied = error.get_ref().and_then(|inner| inner.downcast_ref::<Self>());
-        denied.is_some_and(|denied| denied.proven)
+        Self::kind_of(error) == Some(DenialKind::Proven)
+    }
+
+    /// Whether `error` is a rejection of this node's secret.
+    pub(crate) fn is_wrong_secret(error: &io::Error) -> bool {
+        Self::kind_of(error) == Some(DenialKind::WrongSecret)
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::AbortHandle;
 
 use super::client::Peers;
+use super::peer_run::PeerRun;
 use super::{Class, Connection};
 use crate::types::NodeId;
 
@@ -192,7 +193,7 @@ async fn run(peers: Peers, to: NodeId, mut queue: Queue) {
         match peers.dial(to, Class::Messages).await {
             Ok(connection) => {
                 let first = queue.take_again().into_iter().chain([first]).collect();
-                let error = send_over(connection, first, &mut queue).await;
+                let error = send_over(connection, peers.run_of(to), first, &mut queue).await;
                 tracing::debug!(peer = to, %error, "the connection for published messages ended");
             }
             Err(error) => {
@@ -204,8 +205,9 @@ async fn run(peers: Peers, to: NodeId, mut queue: Queue) {
     }
 }
 
-async fn send_over(c: Connection, first: VecDeque<Bytes>, queue: &mut Queue) -> io::Error {
-    let Connection { mut reader, mut writer, .. } = c;
+async fn send_over(c: Connection, peer_run: PeerRun, first: VecDeque<Bytes>, queue: &mut Queue) -> io::Error {
+    let Connection { mut reader, mut writer, run, .. } = c;
+    let mut replaced = std::pin::pin!(peer_run.replaced(run));
     let mut next = first;
     loop {
         let mut pushed = 0;
@@ -216,13 +218,18 @@ async fn send_over(c: Connection, first: VecDeque<Bytes>, queue: &mut Queue) -> 
             }
             writer.push_shared(vec![bytes]);
         }
-        let flushed = writer.flush().await;
+        let flushed = tokio::select! {
+            biased;
+            error = &mut replaced => Err(error),
+            flushed = writer.flush() => flushed,
+        };
         queue.done(pushed);
         if let Err(error) = flushed {
             return error;
         }
         tokio::select! {
             biased;
+            error = &mut replaced => return error,
             message = queue.rx.recv() => match message {
                 Some(bytes) => next.push_back(bytes),
                 None => return io::ErrorKind::Interrupted.into(),

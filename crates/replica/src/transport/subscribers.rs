@@ -15,6 +15,7 @@ use quorate_inject::{Bug, is_injected};
 pub use quorate_keyspace::command::SubscriptionKind;
 use tokio::sync::Notify;
 
+use super::peer_run::PeerRun;
 use super::shutdown::until;
 use super::{Class, Connection, Dialer};
 use crate::types::NodeId;
@@ -126,7 +127,13 @@ impl ClusterSubscribers {
     }
 
     /// Sends this node's counts to a peer. Connects only after the first change, and never returns.
-    pub(super) async fn send_counts(self, dialer: Dialer, to: NodeId, addr: Arc<Mutex<String>>) {
+    pub(super) async fn send_counts(
+        self,
+        dialer: Dialer,
+        to: NodeId,
+        addr: Arc<Mutex<String>>,
+        run: PeerRun,
+    ) {
         loop {
             self.changed_after(0).await;
             let target = addr.lock().expect("not poisoned").clone();
@@ -134,7 +141,12 @@ impl ClusterSubscribers {
             match dialer.dial(to, &target, Class::Messages).await {
                 Ok(_) if dialer.identity.max_level_of(to) < LEVEL => pause = OLD_PEER_RECONNECT_DELAY,
                 Ok(connection) => {
-                    let error = self.send_counts_over(connection, to).await;
+                    let replaced = run.replaced(connection.run);
+                    let error = tokio::select! {
+                        biased;
+                        error = replaced => error,
+                        error = self.send_counts_over(connection, to) => error,
+                    };
                     self.own().remove_peer(to);
                     tracing::debug!(peer = to, %error, "the connection for subscriber counts ended");
                 }

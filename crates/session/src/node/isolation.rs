@@ -6,7 +6,7 @@
 //! names no primary, and closes each connection whose commands have failed, after their replies. After
 //! `write-timeout` it is *isolated*, and also closes the connections that would wait silently.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -20,6 +20,8 @@ use super::Node;
 use crate::connection::Connection;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A leader calls each member more often than this: with a heartbeat, or else with a probe.
+const HEARTBEAT_GAP_MAX: Duration = Duration::from_secs(1);
 /// A quorum counts as lost after this long, or after [`ELECTION_TIMEOUTS`] if that is longer.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// In units of `election-timeout-max`: the leader lease, an election, and two split votes.
@@ -28,7 +30,12 @@ const ELECTION_TIMEOUTS: u32 = 4;
 /// For each log, since when the node waits for a read index, and how long it has run since then. A stall of
 /// the process does not count, because it says nothing about the other nodes.
 #[derive(Default)]
-pub(crate) struct QuorumWaits(RefCell<Vec<(Option<Instant>, Duration)>>);
+pub(crate) struct QuorumWaits {
+    of_logs: RefCell<Vec<(Option<Instant>, Duration)>>,
+    /// How long the node has run since the leader of log 0 has stopped calling it. The leader may still grant
+    /// read indexes, but its entries do not arrive.
+    uncalled: Cell<Duration>,
+}
 
 /// Why a connection is about to be closed.
 #[derive(Clone, Copy)]
@@ -43,11 +50,22 @@ pub(crate) enum Disconnect {
 
 impl Node {
     /// How long this node has been waiting for a sign of a log's quorum. May be called during apply, like the
-    /// next two methods.
+    /// next four methods.
     pub(super) fn quorum_wait(&self, log: usize) -> Duration {
+        let uncalled = if log == 0 { self.quorum_waits.uncalled.get() } else { Duration::ZERO };
+        self.read_index_wait(log).max(uncalled)
+    }
+
+    fn read_index_wait(&self, log: usize) -> Duration {
         let current = self.shards.all().get(log).and_then(|log| log.consensus().unconfirmed_since());
-        let waits = self.quorum_waits.0.borrow();
+        let waits = self.quorum_waits.of_logs.borrow();
         waits.get(log).filter(|(since, _)| *since == current).map_or(Duration::ZERO, |(_, waited)| *waited)
+    }
+
+    /// Whether this node reaches the leader, but not the other way round. The leader would apply its writes,
+    /// and their replies would never arrive.
+    pub(super) fn gets_no_entries(&self) -> bool {
+        self.quorum_waits.uncalled.get() >= QUORUM_TIMEOUT && self.read_index_wait(0) < HEARTBEAT_GAP_MAX
     }
 
     /// Whether this node has been without the quorum of a log for longer than an election takes.
@@ -67,9 +85,14 @@ impl Node {
         if !(self.is_isolated() && self.lacks_quorum(log) && self.config.quorum_loss_disconnect()) {
             return None;
         }
+        if self.gets_no_entries() {
+            return self.cluster.consensus().view().leader;
+        }
         let (view, liveness) = (self.view_of_shard(log, false), self.cluster.liveness());
         let mut voters = view.voters;
         voters.retain(|id| view.members.contains_key(id) && liveness.is_down(*id));
+        // Such an address may now belong to another cluster, which would accept the client's writes.
+        voters.retain(|id| !self.cluster.consensus().is_refused_at_address(*id));
         Some(voters[(self.quorum_wait(0).as_secs() as usize).checked_rem(voters.len())?])
     }
 
@@ -87,7 +110,12 @@ impl Node {
     }
 
     fn measure_quorum_waits(&self) {
-        let mut waits = self.quorum_waits.0.borrow_mut();
+        let (consensus, uncalled) = (self.cluster.consensus(), &self.quorum_waits.uncalled);
+        let leader = consensus.view().leader.filter(|id| *id != self.cluster.node_id());
+        let is_uncalled = leader.is_some_and(|id| consensus.uncalled_for(id) > HEARTBEAT_GAP_MAX);
+        uncalled.set(if is_uncalled { uncalled.get() + POLL_INTERVAL } else { Duration::ZERO });
+
+        let mut waits = self.quorum_waits.of_logs.borrow_mut();
         waits.resize(self.shards.all().len(), Default::default());
         for (log, (since, waited)) in self.shards.all().iter().zip(&mut *waits) {
             let current = log.consensus().unconfirmed_since();

@@ -86,6 +86,7 @@ impl RpcServer {
         if !self.may_request(from, &request) {
             return Err(io::ErrorKind::InvalidData.into());
         }
+        self.peers.note_called(from.id);
         if let Request::Join(join) = &mut request {
             join.newest = from.max_level;
         }
@@ -95,6 +96,11 @@ impl RpcServer {
             let _ = queue.try_send(QueuedResponse { id, shard: None, response });
             Ok(())
         };
+        if let Err(why) = self.check_version(from, &request) {
+            self.report_refusal(from.id, &why);
+            return refuse(Response::Refused(why));
+        }
+
         let (server, request) = match request {
             Request::ForShard(prefix) => (self.shard_for(from, prefix), decode(rest)?),
             request => (Ok(self.clone()), request),
@@ -143,6 +149,19 @@ impl RpcServer {
             Request::History(_) => is_same_cluster(),
             _ => false,
         }
+    }
+
+    /// A caller that does not support the cluster version may only compare timelines and histories. The
+    /// handshake has checked the version of a caller with a node ID.
+    fn check_version(&self, from: Caller, request: &Request) -> Result<(), String> {
+        let is_comparison = matches!(
+            request,
+            Request::History(_) | Request::Region(RegionRequest::Announce(_) | RegionRequest::Status)
+        );
+        if from.id != 0 || is_comparison {
+            return Ok(());
+        }
+        self.proposer.check_max_level(from.max_level)
     }
 
     /// Returns the server of the shard that a request is for, if that shard admits the caller.
