@@ -64,6 +64,14 @@ def test_a_user_made_on_one_node_is_known_on_all(cluster):
     cluster.assert_digests_equal()
 
 
+def test_a_new_password_works_at_once_on_a_follower(cluster):
+    leader = cluster.leader()
+    with leader.connect() as admin, cluster.others(leader)[0].connect() as client:
+        for number in range(20):
+            admin.call("ACL", "SETUSER", "bob", "on", "resetpass", f">password{number}")
+            assert client.call("AUTH", "bob", f"password{number}") == "OK"
+
+
 def test_a_deleted_user_is_out_on_every_node(cluster):
     make_bob(cluster)
     inside = [log_in(node) for node in cluster.nodes for _ in range(2)]

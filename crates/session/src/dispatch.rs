@@ -122,6 +122,8 @@ pub(crate) struct State {
     waits_for_region: Option<quorate_env::Instant>,
     /// The read barrier for which the current command waits, because this node does not know its script.
     script_barrier: Option<search::Barrier>,
+    /// The same for a login that this node would refuse.
+    login_barrier: Option<search::Barrier>,
     /// Since when the rest of a pipeline is refused, because the node has no quorum.
     pub(crate) refuses_since: Option<quorate_env::Instant>,
     /// A transaction in flight may change connection state, such as the selected database.
@@ -159,6 +161,7 @@ impl State {
             forwarding: Rc::default(),
             waits_for_region: None,
             script_barrier: None,
+            login_barrier: None,
             refuses_since: None,
             selects: false,
             was_authenticated,
@@ -308,8 +311,16 @@ impl State {
             let refused = self.check_while_loading(command, args);
             return refused.inspect(|_| self.note_refused(command, args));
         }
-        if c.auth.early_login.borrow().is_some() {
+        if c.auth.is_early.get() {
             return Some(self.deny(&Denied::UserDeleted, command, args));
+        }
+        if c.auth.is_provisional.get() {
+            // The write could reach the leader before the revocation of its user reaches this node.
+            c.auth.is_provisional.set(self.node.users_outdated_for().is_some());
+            let is_logged = command.is_write() && !command.flags.contains(Flags::READONLY);
+            if c.auth.is_provisional.get() && (is_logged || self.may_change(command, args)) {
+                return Some(self.refuse_or_abort(command, &Failure::NoQuorum.error()));
+            }
         }
         if !c.auth.authenticated.get() && !command.flags.contains(Flags::NO_AUTH) {
             if self.node.requires_password() {
@@ -886,6 +897,20 @@ impl State {
         Dispatch::Done
     }
 
+    /// Whether a login must wait. Before it is refused, the node applies what has been committed, because
+    /// another node may have just acknowledged its password.
+    fn awaits_users(&mut self, args: &[&[u8]]) -> bool {
+        let barrier = self.login_barrier.take();
+        let can_confirm =
+            self.node.is_ready() && !self.node.is_witness && self.node.cluster.can_serve_reads();
+        if !can_confirm || !commands::is_login_refused(&self.node.access.users(), args) {
+            return false;
+        }
+        let barrier = barrier.unwrap_or_else(|| self.start_barrier());
+        self.login_barrier = barrier.get().is_none().then_some(barrier);
+        self.login_barrier.is_some()
+    }
+
     fn session_command(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         match command.control {
             Control::Multi => self.multi(),
@@ -913,6 +938,7 @@ impl State {
             {
                 Dispatch::Soon
             }
+            _ if authenticates(command, args) && self.awaits_users(args) => Dispatch::Soon,
             Control::Ping => self.ping_as_subscriber(args),
             Control::Reset if self.connection.subscriptions.borrow().len_of_all() > 0 => {
                 Dispatch::WhenUnsubscribed

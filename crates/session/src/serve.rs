@@ -23,7 +23,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::task::{JoinSet, spawn_local};
 
 use crate::acl::Access;
-use crate::commands::{announcer, revalidate_logins, write_snapshot};
+use crate::commands::{announcer, write_snapshot};
 use crate::node::tls_address::publish_tls_address;
 use crate::node::{
     Node, Process, advertising, comparison, isolation, maintenance, memory, protected_mode_error, scrubber,
@@ -368,7 +368,7 @@ async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
         spawn_local(regions::run(node.clone()));
     }
     node.is_configured.set(true);
-    revalidate_logins(&node);
+    node.revalidate_early_logins();
     tracing::info!("caught up");
     node.cluster.set_serving();
     spawn_local(advertising::resume(node.clone()));

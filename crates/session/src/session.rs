@@ -7,12 +7,11 @@ use std::rc::Rc;
 
 use quorate_env::budget::STEP_BYTES;
 use quorate_env::{LocalBoxFuture, Stream, TlsPeer, clock};
-use quorate_keyspace::UnblockReason;
+use quorate_keyspace::{CommandError, UnblockReason};
 use quorate_resp::Decoder;
 use smallvec::SmallVec;
 use tokio::io::AsyncWriteExt;
 
-use crate::commands::log_in_by_certificate;
 use crate::connection::input::{Admission, Incoming, NO_MEMORY, RATE_CHECK_INTERVAL};
 use crate::connection::output::{
     OUTPUT_SOFT_BYTES, ReadAhead, drain, flush, may_execute, wait_for_event, wait_for_input,
@@ -102,8 +101,9 @@ impl Session {
     ) -> Self {
         let connection = node.open(addr, local_addr);
         connection.peer.is_tls.set(secured.is_some());
+        connection.peer.has_expired_certificate.set(secured.as_ref().is_some_and(|it| it.has_expired));
         if let Some(name) = secured.and_then(|secured| secured.name).filter(|_| node.config.tls_logs_in()) {
-            log_in_by_certificate(&node, &connection, &name);
+            node.log_in_by_certificate(&connection, &name);
         }
         let decoder = Decoder::new(node.limits(&connection));
         Self { stream, decoder, state: State::new(node, connection) }
@@ -227,7 +227,9 @@ impl Session {
                 if std::mem::replace(&mut commands_seen, connection.traffic.commands.get()) != commands_seen {
                     streak =
                         if std::mem::take(&mut state.has_seen_other) { 0 } else { streak.wrapping_add(1) };
-                    if let Some(destination) = offload::destination(state, decoder, streak) {
+                    if !connection.peer.has_expired_certificate.get()
+                        && let Some(destination) = offload::destination(state, decoder, streak)
+                    {
                         return Ok(Some(destination));
                     }
                 }
@@ -352,6 +354,7 @@ async fn dispatch_buffered(
             continue;
         }
         if fast_path_tries > 0
+            && !connection.peer.has_expired_certificate.get()
             && let Some((bytes, needs_input)) =
                 state.try_fast_multi(decoder, window).or_else(|| state.try_fast_path(decoder, window))
         {
@@ -405,6 +408,15 @@ async fn dispatch_buffered(
     }
 }
 
+const CERTIFICATE_EXPIRED: CommandError = CommandError::fixed("ERR the client certificate has expired");
+
+/// Only a node of another region may use an expired certificate (R106). It first proves `region-secret`.
+fn is_refused_as_expired(connection: &Connection, args: &[&[u8]]) -> bool {
+    connection.peer.has_expired_certificate.get()
+        && connection.link.borrow().secret.is_none()
+        && !crate::regions::link::is_request(args)
+}
+
 /// Applies `rename-command` and dispatches a command of this many bytes.
 async fn dispatch_command(
     stream: &mut Stream,
@@ -412,6 +424,13 @@ async fn dispatch_command(
     args: &[&[u8]],
     bytes: usize,
 ) -> io::Result<Dispatched> {
+    if is_refused_as_expired(&state.connection, args) {
+        until_idle(stream, &state.connection).await?;
+        state.refuse(&CERTIFICATE_EXPIRED);
+        state.connection.quit.set(true);
+        return Ok(Dispatched::Done);
+    }
+
     if state.node.renamed.is_empty() || crate::regions::link::is_request(args) {
         return dispatch_resolved(stream, state, args, bytes).await;
     }

@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::acl::{Acl, User};
+use quorate_keyspace::acl::Acl;
 use quorate_keyspace::{CommandError, Reply};
 use quorate_resp::Protocol;
 use sha2::{Digest, Sha256};
 
 use super::{CommandResult, Cx, check_name};
 use crate::acl::Context;
-use crate::connection::Connection;
+use crate::connection::auth::Credentials;
 use crate::dispatch::{LOADING, State};
-use crate::node::Node;
+use crate::node::logins;
 
 const WRONG_PASSWORD: CommandError =
     CommandError::fixed("WRONGPASS invalid username-password pair or user is disabled.");
@@ -41,58 +40,32 @@ pub(super) fn auth(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comman
 /// `word` is the command name as the client sent it.
 fn authenticate(cx: &Cx<'_>, word: &[u8], name: &[u8], password: &[u8]) -> CommandResult {
     let users = known_users(cx)?;
-    // Hash first, so that an unknown user takes just as long.
-    let hash = Sha256::digest(password).into();
     let c = cx.connection;
-    match verify_credentials(&users, name, &hash) {
-        Some(user) => {
-            c.auth.log_in(user.number(), user.name());
-            if !cx.node.is_ready() {
-                *c.auth.early_login.borrow_mut() = Some((name.to_vec(), hash));
-            }
-            Ok(())
-        }
-        None => {
-            let context = if c.queued.get().is_some() { Context::Multi } else { Context::TopLevel };
-            c.log_denial("auth", context, name, word);
-            Err(WRONG_PASSWORD)
-        }
+    if cx.node.log_in(c, &users, hashed(name, password)) {
+        return Ok(());
+    }
+    let context = if c.queued.get().is_some() { Context::Multi } else { Context::TopLevel };
+    c.log_denial("auth", context, name, word);
+    Err(WRONG_PASSWORD)
+}
+
+/// The hash is computed before the lookup, so that an unknown user takes just as long.
+fn hashed(name: &[u8], password: &[u8]) -> Credentials {
+    Credentials::Password(name.to_vec(), Sha256::digest(password).into())
+}
+
+/// Whether `users` refuse the credentials of this AUTH, or of this HELLO with AUTH as its first option.
+pub(crate) fn is_login_refused(users: &Acl, args: &[&[u8]]) -> bool {
+    let is_refused = |name: &[u8], password: &[u8]| logins::verify(users, &hashed(name, password)).is_none();
+    match args {
+        [_, password] => users.default_user().takes_any_password() || is_refused(b"default", password),
+        [_, name, password] | [_, _, _, name, password, ..] => is_refused(name, password),
+        _ => false,
     }
 }
 
 fn known_users(cx: &Cx<'_>) -> Result<Arc<Acl>, CommandError> {
     cx.node.known_users().ok_or(LOADING)
-}
-
-/// The user that these credentials authenticate, if any.
-fn verify_credentials<'a>(users: &'a Acl, name: &[u8], hash: &[u8; 32]) -> Option<&'a Arc<User>> {
-    let is_enabled = |user: &User| user.is_enabled() || is_injected(Bug::DisabledUserAuthenticates);
-    let fits = |user: &&Arc<User>| is_enabled(user) && (user.has_password(hash) || user.takes_any_password());
-    users.get(name).filter(fits)
-}
-
-/// Authenticates a client as the user that its certificate names (`tls-auth-clients-user`). A client that
-/// connects before the node has caught up must use AUTH instead.
-pub(crate) fn log_in_by_certificate(node: &Node, connection: &Connection, name: &str) {
-    if !node.is_ready() {
-        return;
-    }
-    if let Some(user) = node.access.users().get(name.as_bytes()).filter(|user| user.is_enabled()) {
-        connection.auth.log_in(user.number(), user.name());
-    }
-}
-
-/// Revalidates the clients that authenticated against the cached users, once the node has caught up. A client
-/// whose credentials are no longer valid is disconnected.
-pub(crate) fn revalidate_logins(node: &Node) {
-    let users = node.access.users();
-    for connection in node.clients() {
-        let Some((name, hash)) = connection.auth.early_login.borrow().clone() else { continue };
-        match verify_credentials(&users, &name, &hash) {
-            Some(user) => connection.auth.log_in(user.number(), user.name()),
-            None => connection.close(),
-        }
-    }
 }
 
 pub(super) fn hello(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {

@@ -77,7 +77,7 @@ use crate::node::Node;
 use multi::Report;
 
 pub(crate) use acl::without_passwords;
-pub(crate) use auth::{log_in_by_certificate, reset, revalidate_logins};
+pub(crate) use auth::{is_login_refused, reset};
 pub(crate) use config::set_within_transaction;
 pub(crate) use save::write_snapshot;
 pub(crate) use sentinel::announcer;

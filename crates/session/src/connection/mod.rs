@@ -13,7 +13,7 @@
 //! - `slow_step`: moves the work on a large request to the executor.
 //! - `snapshot`: reads in a snapshot.
 
-mod auth;
+pub(crate) mod auth;
 mod blocking;
 pub(crate) mod describe;
 mod in_flight;

@@ -253,7 +253,7 @@ impl State {
             && self.routes.is_none()
             && self.refused_setup.is_empty()
             && c.auth.authenticated.get()
-            && c.auth.early_login.borrow().is_none()
+            && !(c.auth.is_early.get() || c.auth.is_provisional.get())
             && c.modes.reply.get() == ReplyMode::On
             && c.tracked.borrow().is_none()
             && c.modes.snapshot.borrow().is_none()

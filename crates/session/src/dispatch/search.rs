@@ -81,7 +81,7 @@ impl State {
         Some(Dispatch::Soon)
     }
 
-    fn start_barrier(&self) -> Barrier {
+    pub(super) fn start_barrier(&self) -> Barrier {
         let (barrier, gateway) = (Barrier::default(), self.node.gateway.clone());
         let outcome = barrier.clone();
         spawn_local(async move { outcome.set(quorate_txn::read_barrier(&gateway, [0]).await) });

@@ -8,6 +8,7 @@
 //! | `defrag` | returns freed memory to the system |
 //! | `descriptors` | keeps outgoing connections within the limit on open files |
 //! | `isolation` | makes clients leave a node that has no quorum |
+//! | `logins` | checks credentials, also again after the node has caught up |
 //! | `maintenance` | maintenance notifications to clients |
 //! | `memory` | accounting for `maxmemory` and `maxmemory-clients` |
 //! | `primary_slots` | the slots whose reads stay linearizable after READONLY |
@@ -24,6 +25,7 @@ pub(crate) mod comparison;
 pub(crate) mod defrag;
 pub(crate) mod descriptors;
 pub(crate) mod isolation;
+pub(crate) mod logins;
 pub(crate) mod maintenance;
 pub(crate) mod memory;
 mod primary_slots;
@@ -663,6 +665,9 @@ impl Node {
         if self.lacks_replicas() {
             return Some(CommandError::NOREPLICAS);
         }
+        if self.gets_no_entries() {
+            return Some(quorate_replica::Failure::NoQuorum.error());
+        }
         if let Some(error) = self.backlog_error() {
             return Some(error);
         }
@@ -709,8 +714,9 @@ impl Node {
     ///
     /// Called during apply, so it must not borrow the replica.
     pub(crate) fn users_changed(&self, before: &Acl, now: &Acl) {
+        self.revalidate_recent_logins(now);
         for connection in self.clients() {
-            if connection.auth.early_login.borrow().is_some() {
+            if connection.auth.is_early.get() {
                 // This login is revalidated when the node has caught up.
                 continue;
             }
