@@ -74,6 +74,19 @@ def test_a_start_does_not_create_a_user_that_a_command_has_deleted(make_cluster)
     assert server.call("ACL", "GETUSER", "app") is None and "user app" in server.warnings()
 
 
+@pytest.mark.slow_elections
+def test_a_node_that_was_down_does_not_create_a_deleted_user(make_cluster):
+    cluster = make_cluster().start(1)
+    server = Server(cluster, "")
+    server.node.terminate()
+    cluster.nodes[0].call("ACL", "SETUSER", "app", "on", ">pw")
+    cluster.nodes[0].call("ACL", "DELUSER", "app")
+    server.file.write_text("user app on >pw\n")
+    server.node.launch()
+    server.wait()
+    assert server.call("ACL", "GETUSER", "app") is None and "user app" in server.warnings()
+
+
 def test_a_change_that_is_not_applied_is_a_warning_until_it_is_resolved(make_cluster):
     cluster = make_cluster()
     cluster.environment = {"QUORATE_KEEP": "lfu-log-factor"}

@@ -66,6 +66,9 @@ When a node restarts, it compares the file and the environment with those of its
 | has changed, but is immutable (`databases`), would remove the password, or is named by `--keep` | keeps the cluster's value, and warns until the two are equal |
 | was removed | keeps the cluster's value, and warns until that value changes or the node restarts |
 
+A node that was down compares only the current values. If a command has undone a change of the file meanwhile, undo it in that node's
+file too. If any user was created and deleted while the node was down, it creates no new user, and warns instead.
+
 The warnings appear in `quorate status` and in the metric `quorate_warnings`. The first start after an upgrade from a release without this
 comparison applies nothing. It warns about differences if the file is newer than the previous start.
 

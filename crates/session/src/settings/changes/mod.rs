@@ -33,6 +33,8 @@ use record::{Action, Entry, Record};
 const FILE: &str = "configured";
 /// Precedes the name of a user in the name of a setting.
 const USER_PREFIX: &str = "user ";
+/// The name of the entry whose `configured` is the number of the next new user, as this node last saw it.
+const NEXT_USER: &str = "next-user";
 /// Beyond this many entries, users that are not configured are not recorded.
 const RECORD_MAX: usize = 10_000;
 /// Nor are users with a longer name, because the record outlives them and no limit of `maxmemory` covers it.
@@ -139,6 +141,7 @@ impl Configured {
         // differ from the last one.
         let may_be_changed = self.sources.is_file_newer && !node.replica.consensus().identity().is_new();
         let mut record = Record::new();
+        let has_missed_user = last.as_ref().is_some_and(|last| has_missed_user(last, &node.access.users()));
         let do_users_fit = node.config.check_users().is_ok();
         for name in self.names(&node.config) {
             // Of users beyond the limits, none is created, rather than the first ones. The node has warned of
@@ -152,10 +155,11 @@ impl Configured {
             let default = digest(defaults.get(&name));
             let configured = self.values.get(&name).map(|value| digest(value));
             let entry = match &last {
-                Some(last) => last
-                    .get(&name)
-                    .cloned()
-                    .unwrap_or(Entry { base: Some(default.clone()), ..Entry::default() }),
+                Some(last) => last.get(&name).cloned().unwrap_or_else(|| {
+                    // A new user may be the one that a command has deleted while this node was down.
+                    let is_in_doubt = has_missed_user && name.starts_with(USER_PREFIX);
+                    Entry { base: (!is_in_doubt).then(|| default.clone()), ..Entry::default() }
+                }),
                 None => {
                     Entry { configured: configured.clone(), is_pending: may_be_changed, ..Entry::default() }
                 }
@@ -273,6 +277,8 @@ impl Configured {
                     }
                 }
             }
+            let next_user = Some(node.access.users().next_number().to_string());
+            record.insert(NEXT_USER.to_owned(), Entry { configured: next_user, ..Entry::default() });
             let all = warnings.values().map(String::as_str).collect::<Vec<_>>().join("; ");
             node.cluster.set_process_warning("configuration", Some(all).filter(|all| !all.is_empty()));
             record::to_text(record)
@@ -331,6 +337,12 @@ pub(crate) async fn note_rewrite(node: &Node) {
         }
     }
     configured.observe(node).await;
+}
+
+/// Whether a user was created and deleted since the record was written. Its name is unknown.
+fn has_missed_user(last: &Record, users: &Acl) -> bool {
+    let first = last.get(NEXT_USER).and_then(|entry| entry.configured.as_ref()?.parse::<u64>().ok());
+    first.is_some_and(|first| (first..users.next_number()).any(|number| users.by_number(number).is_none()))
 }
 
 fn user_setting(name: &[u8]) -> String {

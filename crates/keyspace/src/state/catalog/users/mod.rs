@@ -127,6 +127,12 @@ impl Acl {
         self.users.find(&ByName(name))
     }
 
+    /// The number that the next new user gets. Numbers are not reused.
+    #[must_use]
+    pub fn next_number(&self) -> u64 {
+        self.next
+    }
+
     /// The user with this number.
     #[must_use]
     pub fn by_number(&self, number: u64) -> Option<&Arc<User>> {
