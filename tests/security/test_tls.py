@@ -11,6 +11,7 @@ import urllib.request
 import pytest
 import redis
 from support.cluster import binary, eventually, free_ports
+from support.resp_client import Connection, ErrorReply
 from support.tls import client, make, port_of, settings
 
 pytestmark = pytest.mark.slow_elections
@@ -66,6 +67,27 @@ def test_certificates_of_clients(make_cluster, certificates, tmp_path):
     node.call("CONFIG", "SET", "tls-auth-clients", "no")
     with client(certificates, port) as anybody:
         assert anybody.acl_whoami() == "default"
+
+
+@pytest.mark.slow_elections
+def test_a_certificate_names_the_user_of_a_client_that_connects_during_the_start(make_cluster, certificates):
+    cluster = make_cluster().start(1)
+    leader, port = cluster.nodes[0], port_of(cluster)
+    node = cluster.add(*settings(certificates, port, tls_auth_clients="yes", tls_auth_clients_user="CN"))
+    node.wait_answers()
+    node.terminate()
+    leader.call("ACL", "SETUSER", "app", "on", "~app:*", "+@all")
+    leader.stop()
+    node.launch()
+    context = ssl.create_default_context(cafile=certificates / "ca.crt")
+    context.load_cert_chain(certificates / "app.crt", certificates / "app.key")
+    address = ("localhost", port)
+    secured = eventually(lambda: context.wrap_socket(socket.create_connection(address), server_hostname="localhost"), "the node listens")
+    with Connection(address, 30, secured) as early:
+        with pytest.raises(ErrorReply, match="LOADING"):
+            early.call("GET", "app:x")
+        leader.cont()
+        assert eventually(lambda: early.call("ACL", "WHOAMI"), "the node has caught up") == b"app"
 
 
 def test_certificates_are_renewed_and_wrong_ones_refused(make_cluster, certificates, tmp_path):
@@ -161,6 +183,35 @@ def test_a_node_that_does_not_encrypt_is_not_let_in(make_cluster, certificates):
     plain.args += encrypts
     plain.launch().wait_answers()
     assert len(cluster.nodes[0].members()) == 2
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("encrypts", ["yes", "no"])
+def test_an_emptied_node_with_outdated_tls_settings_founds_no_second_cluster(make_cluster, certificates, tmp_path, encrypts):
+    cluster = make_cluster()
+    for _ in range(3):
+        cluster.add(*settings(certificates, 0, tls_cluster="yes")).wait_answers()
+    cluster.wait_voters(3)
+    first = cluster.nodes[0]
+    first.kill()
+    shutil.rmtree(first.folder)
+    make(tmp_path / "others", "init", "localhost")
+    line = [binary(), "server", "--listen", f"{first.host}:{first.port}", "--data-dir", first.folder]
+    line += settings(tmp_path / "others", 0, tls_cluster=encrypts)
+    # The guard lasts for three election timeouts.
+    start = subprocess.run([*line, "--set", "election-timeout-max=2000"], capture_output=True, text=True, timeout=60)
+    assert start.returncode != 0 and "a node whose TLS handshake fails" in start.stderr, start.stderr
+
+
+def test_a_ca_may_be_appended_to_a_file_without_a_final_newline(make_cluster, certificates, tmp_path):
+    make(tmp_path / "others", "init", "localhost")
+    both = tmp_path / "both.crt"
+    both.write_text((tmp_path / "others" / "ca.crt").read_text().rstrip() + (certificates / "ca.crt").read_text())
+    cluster = make_cluster()
+    port = port_of(cluster)
+    cluster.add(*settings(certificates, port, tls_ca_cert_file=both, tls_auth_clients="yes")).wait_answers()
+    with client(certificates, port, "app") as encrypted:
+        assert encrypted.ping()
 
 
 def test_clients_may_be_left_no_other_port(make_cluster, certificates):

@@ -43,6 +43,9 @@ pub struct TlsPeer {
     /// The TLS channel binding (RFC 9266): unique to the connection and equal at both ends. A proof that
     /// includes it is valid for this connection only.
     pub binding: [u8; 32],
+    /// Whether its certificate has expired. The connection is then only for a node of an active-active
+    /// region, which must prove `region-secret`.
+    pub has_expired: bool,
 }
 
 /// TCP keepalive settings, for detecting a peer that vanished without closing the connection.
@@ -93,6 +96,10 @@ pub trait Listener: Send {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>>;
     /// The address that the listener is bound to.
     fn local_addr(&self) -> io::Result<SocketAddr>;
+    /// The last caller whose TLS handshake with the cluster bus one of the two sides has refused.
+    fn last_refused(&self) -> Option<SocketAddr> {
+        None
+    }
 }
 
 /// The network as one node sees it.

@@ -38,13 +38,19 @@ fn decode_text(file: Vec<u8>) -> Vec<u8> {
     }
 }
 
+/// Starts each PEM section on its own line. If `cat` appends a file to one without a final newline, or a file
+/// with a byte order mark, the parser would skip a section.
+fn separate_sections(pem: &[u8]) -> Vec<u8> {
+    String::from_utf8_lossy(pem).replace("-----BEGIN ", "\n-----BEGIN ").replace('\u{feff}', "").into_bytes()
+}
+
 /// The certificates in a file.
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let bytes = read(path)?;
     if bytes.first() == Some(&DER) {
         return Ok(vec![bytes.into()]);
     }
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&separate_sections(&bytes)).collect();
     let found = found.map_err(|error| format!("{}: {error}", path.display()))?;
     match found.is_empty() {
         true => Err(format!("{} holds no certificate", path.display())),
@@ -65,7 +71,8 @@ pub(crate) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
             path.display()
         ));
     }
-    PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| format!("{} holds no key", path.display()))
+    PrivateKeyDer::from_pem_slice(&separate_sections(&bytes))
+        .map_err(|_| format!("{} holds no key", path.display()))
 }
 
 fn contains_bytes(bytes: &[u8], text: &[u8]) -> bool {
@@ -82,11 +89,12 @@ pub(crate) fn list_files(path: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(files)
 }
 
-/// Detects a change of a file: its inode, its size and its mtime (seconds and nanoseconds).
+/// Detects a change of a file: its inode, its size and its ctime (seconds and nanoseconds). Unlike the mtime,
+/// the ctime also shows that an unreadable file has got another owner or mode.
 pub(crate) type FileStamp = (u64, u64, i64, i64);
 
 /// The current stamp of a file, or `None` if it does not exist.
 pub(crate) fn file_stamp(path: &Path) -> Option<FileStamp> {
     let metadata = std::fs::metadata(path).ok()?;
-    Some((metadata.ino(), metadata.len(), metadata.mtime(), metadata.mtime_nsec()))
+    Some((metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec()))
 }

@@ -86,6 +86,10 @@ impl TlsNetwork {
                 // accepts a new connection.
                 self.plain.connect_with(addr, watch).await.inspect(|_| self.mark_plain(addr, &error))
             }
+            // A proxy in front of a dead node closes the connection too, so this is no refusal.
+            Err(error) if cause::is_closed(&error) || error.kind() == io::ErrorKind::TimedOut => {
+                Err(io::Error::new(io::ErrorKind::ConnectionAborted, dial_failure(addr, &error, CA_FILE)))
+            }
             connected => connected.map_err(|error| dial_failure(addr, &error, CA_FILE)),
         }
     }
@@ -103,6 +107,7 @@ impl TlsNetwork {
             peer_kind,
             handshakes: JoinSet::new(),
             handshakes_max: self.handshakes_max,
+            last_refused: Arc::default(),
         }))
     }
 }
@@ -173,6 +178,7 @@ struct TlsListener {
     peer_kind: PeerKind,
     handshakes: JoinSet<Option<(Stream, SocketAddr)>>,
     handshakes_max: usize,
+    last_refused: Arc<Mutex<Option<SocketAddr>>>,
 }
 
 impl Listener for TlsListener {
@@ -189,12 +195,17 @@ impl Listener for TlsListener {
                     accepted = self.listener.accept(), if self.handshakes.len() < self.handshakes_max => {
                         let (stream, from) = accepted?;
                         let (tls, peer_kind) = (self.tls.clone(), self.peer_kind);
+                        let last_refused = self.last_refused.clone();
                         self.handshakes.spawn(async move {
                             match accept_handshake(&tls, stream, peer_kind, from).await {
                                 Ok(stream) => Some((stream, from)),
                                 Err(error) => {
                                     tracing::debug!(%from, %error, "the handshake of an inbound connection \
                                          failed");
+                                    // rustls gives this kind to a bad certificate, and to the peer's alert.
+                                    if error.kind() == io::ErrorKind::InvalidData {
+                                        *last_refused.lock().expect("not poisoned") = Some(from);
+                                    }
                                     None
                                 }
                             }
@@ -207,6 +218,10 @@ impl Listener for TlsListener {
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
+    }
+
+    fn last_refused(&self) -> Option<SocketAddr> {
+        *self.last_refused.lock().expect("not poisoned")
     }
 }
 

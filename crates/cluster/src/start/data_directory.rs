@@ -93,13 +93,16 @@ pub(crate) async fn check_address(bus: &mut dyn Listener, args: &StartArgs) -> i
         0 => ("one of their nodes".to_owned(), String::new()),
         id => (format!("their node {id}"), format!("run QUORATE NODE REMOVE {id} on one of them and ")),
     };
+    let caller = match called.from {
+        0 => "a node whose TLS handshake fails".to_owned(),
+        id => format!("node {id}"),
+    };
     Err(refused(format!(
-        "{} is empty, but members of a cluster look for {node} at this address (node {} connects from {}). \
+        "{} is empty, but members of a cluster look for {node} at this address ({caller} connects from {}). \
          Starting would create a second database here, and clients would not find their data. If a disk is \
          not mounted, mount it. If the data is lost, {remove}start this node with --join. To create a new \
          database anyway, start it with --found",
         args.data_dir.display(),
-        called.from,
         called.at.ip()
     )))
 }

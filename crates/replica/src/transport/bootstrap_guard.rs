@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use quorate_env::{Instant, Listener, Stream, timeout};
 use quorate_inject::{Bug, is_injected};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::frame::{append_message, read_small};
 use super::handshake::Challenge;
@@ -19,16 +19,25 @@ use crate::types::NodeId;
 
 /// The maximum number of connections read concurrently. Others wait.
 const CALLERS_MAX: usize = 64;
+/// The type and the major version of the first record of a TLS handshake.
+const TLS_RECORD_START: [u8; 2] = [0x16, 3];
 
 /// A cluster member that has connected to this address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CalledBy {
-    /// The caller's node ID.
+    /// The caller's node ID, or 0 if its TLS handshake has failed.
     pub from: NodeId,
     /// The caller's address.
     pub at: SocketAddr,
     /// The node ID that the caller expects here, or 0 if it only knows the address.
     pub to: NodeId,
+}
+
+impl CalledBy {
+    /// A caller whose TLS handshake has failed. The node may have missed a change of the certificates.
+    fn unidentified(at: SocketAddr) -> Self {
+        Self { from: 0, at, to: 0 }
+    }
 }
 
 /// Listens for `time`, and returns the first cluster member that connects. Callers are not authenticated, so
@@ -50,13 +59,22 @@ pub async fn listen_for_members(listener: &mut dyn Listener, time: Duration) -> 
                 let (stream, at) = accepted?;
                 callers.push(read_hello(stream, at, end - Instant::now()));
             }
-            () = quorate_env::sleep_until(end) => return Ok(None),
+            () = quorate_env::sleep_until(end) => break,
         }
     }
+    Ok(listener.last_refused().map(CalledBy::unidentified))
 }
 
 async fn read_hello(mut stream: Stream, at: SocketAddr, time: Duration) -> Option<CalledBy> {
-    let first = timeout(time, read_small(&mut stream, HANDSHAKE_BYTES_MAX)).await.ok()?.ok()?;
+    let mut start = [0; TLS_RECORD_START.len() + 2];
+    timeout(time, stream.read_exact(&mut start)).await.ok()?.ok()?;
+    // In a frame of the bus, the fourth byte has its highest bit set.
+    if start.starts_with(&TLS_RECORD_START) && start[3] < 0x80 {
+        return Some(CalledBy::unidentified(at));
+    }
+
+    let mut whole = start.as_slice().chain(&mut stream);
+    let first = timeout(time, read_small(&mut whole, HANDSHAKE_BYTES_MAX)).await.ok()?.ok()?;
     let called = parse(&first, at)?;
     let why = "the data directory there is empty: its disk is new or not mounted".to_owned();
     let mut wire = Vec::new();
