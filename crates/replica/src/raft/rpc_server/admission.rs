@@ -26,12 +26,13 @@ impl RpcServer {
         hello: &Hello,
         caller: &Credentials,
     ) -> Result<(), Refusal> {
-        self.proposer.check_max_level(hello.max_level())?;
-        // A node that joins has no identity to check yet. `may_request` limits what it can ask for.
+        // A node that joins has no identity to check yet. A node of an older release must still learn that
+        // this cluster runs, and on which timeline. `start_request` limits what both can ask for.
         if hello.class == Class::Join {
             return Ok(());
         }
 
+        self.proposer.check_max_level(hello.max_level())?;
         if (hello.cluster ^ self.identity.generation_mask()) != self.identity.bus_cluster() {
             let why = if self.identity.timeline().peers.is_empty() {
                 "the caller belongs to another cluster"
