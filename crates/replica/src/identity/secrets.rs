@@ -46,17 +46,12 @@ impl Identity {
             secret.store(&self.env, dir)?;
         }
 
-        let checksum = Some(secret.checksum());
-        if self.stored().next_secret == checksum {
-            // The rotation was completed while the node was down.
-            return self.record_secrets(secret, None);
-        }
-
-        let recorded = std::mem::replace(&mut self.stored().secret, checksum);
-        if recorded == checksum {
+        if self.stored().secret == Some(secret.checksum()) {
             return Ok(());
         }
-        self.save()
+
+        // The secret was replaced while the node was down. Its command line may still name the previous one.
+        self.record_secrets(secret, None)
     }
 
     /// Corrects one wrong byte in the stored cluster secret.
