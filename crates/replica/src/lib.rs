@@ -109,7 +109,7 @@ pub use raft::divergence::Diverged;
 pub use raft::forced_membership::SurvivingCopy;
 pub use raft::shard_bootstrap::preferred_leader;
 pub use raft::shard_group::LeaderFitness;
-pub use raft::timelines::TimelineClient;
+pub use raft::timelines::{Contact, TimelineClient};
 pub use replica::apply::reports::EntryReports;
 pub use replica::apply::script_log::report as report_script_line;
 pub use replica::backup::{Backup, PinnedSnapshot};

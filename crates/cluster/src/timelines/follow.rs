@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::inject;
-use quorate_replica::{Announcement, Identity, Lineage, NodeReport, RaftView, Timeline, Transition};
+use quorate_replica::{Announcement, Contact, Identity, Lineage, NodeReport, RaftView, Timeline, Transition};
 use tokio::task::JoinSet;
 
-use super::{Fenced, INTERVAL, REQUEST_TIMEOUT};
+use super::{Fenced, INTERVAL, REQUEST_TIMEOUT, RETIRED_SECRET};
 use crate::membership::{Cluster, Inner};
 use crate::regions::names;
 
@@ -21,6 +21,9 @@ const TAKEOVER_INTERVAL: Duration = Duration::from_millis(50);
 /// A former member's address that refuses the handshake may belong to another cluster by now, so it is tried
 /// only this often.
 const REFUSED_INTERVAL: Duration = Duration::from_secs(60);
+/// The status warns of such an address for this long. Nothing else would end the warning about another
+/// cluster.
+const REFUSED_WARNING_TIME: Duration = Duration::from_secs(86_400);
 /// Once a node has run on one timeline for this long, it calls all former members at that interval too. It
 /// never stops, because only a wall clock could tell the age of a fork.
 const SETTLED_TIME: Duration = Duration::from_secs(30 * 86_400);
@@ -81,6 +84,23 @@ pub(super) fn stop_for_good(identity: &Identity, later: &Announcement) -> io::Re
     })
 }
 
+/// Acts on the answer from a current member's address that has proven only a retired secret. It can fence
+/// this node, but neither changes its log nor moves it to a timeline.
+pub(super) fn yield_to_retired(identity: &Identity, other: &Announcement) -> io::Result<()> {
+    let own = identity.timeline();
+    match identity.transition_to(other.cluster, &other.timeline, true) {
+        Some(Transition::Stop) if own.superseded_by.is_none() => stop_for_good(identity, other),
+        Some(Transition::Continue | Transition::Rewind) if !own.is_detached() => {
+            tracing::error!(
+                "the node at {} is on a later timeline, and {RETIRED_SECRET}: give it the current one",
+                other.bus
+            );
+            identity.update_timeline(|own| own.is_fenced = true)
+        }
+        _ => Ok(()),
+    }
+}
+
 impl Inner {
     /// Acts on a caller's announcement, and returns this node's report.
     pub(crate) async fn handle_announcement(&self, other: &Announcement) -> NodeReport {
@@ -112,14 +132,56 @@ impl Inner {
         report
     }
 
-    /// Exchanges timelines with the node at `bus`, and returns its report.
-    pub(super) async fn announce_to(&self, bus: &str, limit: Duration) -> io::Result<NodeReport> {
-        let report = self.consensus().timeline_client().announce(&self.timelines.bus, bus, limit).await?;
+    /// Exchanges timelines with the node at `bus`, and acts on its answer.
+    pub(super) async fn announce_to(&self, bus: &str, limit: Duration) -> Contact {
+        let contact = self.consensus().timeline_client().contact(&self.timelines.bus, bus, limit).await;
+        match &contact {
+            Contact::Answered(report) => {
+                let members = Vec::from_iter(report.members.values().map(|member| member.bus.clone()));
+                self.remember_members_of(&report.announcement, &members);
+                self.observe(&report.announcement).await;
+            }
+            Contact::Retired(report) if self.is_member_address(bus) => {
+                self.observe_retired(&report.announcement).await;
+            }
+            Contact::Retired(_) | Contact::Refused(_) | Contact::Silent => {}
+        }
+        contact
+    }
 
-        let members = Vec::from_iter(report.members.values().map(|member| member.bus.clone()));
-        self.remember_members_of(&report.announcement, &members);
-        self.observe(&report.announcement).await;
-        Ok(report)
+    /// Fences this node if a member that has a retired secret is on a later timeline.
+    async fn observe_retired(&self, other: &Announcement) {
+        let _one = self.timelines.transition.lock().await;
+        let identity = self.consensus().identity();
+
+        let stored = yield_to_retired(identity, other);
+        if let Err(error) = &stored {
+            tracing::error!(%error, "cannot store the timeline of this node");
+        }
+        if stored.is_err() || identity.timeline().is_fenced {
+            self.timelines.fenced.notify_one();
+        }
+    }
+
+    /// Records whether a former member may serve beside this cluster, because neither can fence the other.
+    /// Current members have their own warning.
+    fn record_refusal(&self, bus: &str, contact: &Contact) {
+        let identity = self.consensus().identity();
+        let why = match contact {
+            Contact::Refused(why) => Some(why.clone()),
+            Contact::Retired(report) => identity
+                .transition_to(report.announcement.cluster, report.timeline(), false)
+                .map(|_| format!("it is on a later timeline, and {RETIRED_SECRET}")),
+            Contact::Answered(_) | Contact::Silent => None,
+        };
+        let is_former = || {
+            identity.timeline().lineage.addresses.iter().any(|it| it == bus) && !self.is_member_address(bus)
+        };
+        let why = why.filter(|_| is_former());
+
+        let mut refusals = self.timelines.refusals.lock().expect("not poisoned");
+        let since = refusals.remove(bus).map_or_else(Instant::now, |(since, _)| since);
+        refusals.extend(why.map(|why| (bus.to_owned(), (since, why))));
     }
 
     /// If the other node is on an earlier timeline, calls its members from now on. Those that have joined it
@@ -215,6 +277,16 @@ impl Cluster {
         Fenced
     }
 
+    /// The addresses of former members at which a node runs that this one cannot fence, each with the reason.
+    #[must_use]
+    pub fn unfenced_addresses(&self) -> Vec<(String, String)> {
+        let mut refusals = self.inner.timelines.refusals.lock().expect("not poisoned").clone();
+        refusals.retain(|bus, (since, _)| {
+            since.elapsed() < REFUSED_WARNING_TIME && !self.inner.is_member_address(bus)
+        });
+        refusals.into_iter().map(|(bus, (_, why))| (bus, why)).collect()
+    }
+
     /// Announces this node's timeline to the nodes that may be on another one, and completes this node's part
     /// in a fork. Runs as long as the node.
     pub(crate) async fn follow_timelines(self) {
@@ -259,17 +331,10 @@ impl Cluster {
 
     /// Exchanges timelines with a node. Returns its address, and when it may be called again.
     async fn call(self, bus: String, is_settled: bool) -> (String, Option<Instant>) {
-        let answer = self.inner.announce_to(&bus, REQUEST_TIMEOUT).await;
-        let mut is_refused = answer.is_err_and(|error| error.kind() == io::ErrorKind::Other);
+        let contact = self.inner.announce_to(&bus, REQUEST_TIMEOUT).await;
+        self.inner.record_refusal(&bus, &contact);
 
-        // A former member has missed each later change of the secret, and must still be fenced.
-        if is_refused && self.consensus().identity().timeline().lineage.addresses.contains(&bus) {
-            let client = self.consensus().timeline_client();
-            let sent =
-                client.announce_with_retired_secret(&self.inner.timelines.bus, &bus, REQUEST_TIMEOUT).await;
-            is_refused = !sent.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut);
-        }
-
+        let is_refused = matches!(contact, Contact::Refused(_) | Contact::Retired(_));
         let is_expected = self.inner.is_member_address(&bus) || self.inner.timelines.hints.contains(&bus);
         let pause =
             if !is_expected && (is_refused || is_settled) { REFUSED_INTERVAL } else { Duration::ZERO };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
-use quorate_replica::{Consensus, Member, NodeId, NodeReport, Timeline};
+use quorate_replica::{Consensus, Contact, Member, NodeId, NodeReport, Timeline};
 
 use super::survey::Survey;
 use super::{INTERVAL, REQUEST_TIMEOUT};
@@ -35,6 +35,7 @@ fn known_members(survey: &Survey) -> impl Iterator<Item = (&NodeId, &Member)> {
 /// logs without a majority.
 fn check_recovery(survey: &Survey, lost: &[NodeId], lost_logs: &[LostLog]) -> Result<(), String> {
     survey.check_member()?;
+    survey.check_refusals()?;
     check_latest_membership(survey, lost)?;
 
     let responds = |member: &Member| survey.report_of(member).is_some();
@@ -213,7 +214,7 @@ impl Cluster {
 
         let began = Instant::now();
         loop {
-            let is_told = self.inner.announce_to(bus, REQUEST_TIMEOUT).await.is_ok();
+            let is_told = matches!(self.inner.announce_to(bus, REQUEST_TIMEOUT).await, Contact::Answered(_));
             if is_told && self.consensus().probe(id).await.is_ok() {
                 return Ok(());
             }

@@ -12,16 +12,19 @@ mod fork;
 pub(crate) mod startup;
 pub(crate) mod survey;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 use std::time::Duration;
 
+use quorate_env::Instant;
 use tokio::sync::Notify;
 
 /// The timeout for asking a node of any region. It covers the handshakes of a new connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a node announces its timeline to a node that it misses.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// What messages say of a node that has answered only with a retired secret.
+const RETIRED_SECRET: &str = "it has the cluster secret from before a rotation";
 
 /// The error with which a node stops when it finds a later timeline. The next start rewinds its log, or fails
 /// with [`Superseded`].
@@ -47,6 +50,8 @@ pub(crate) struct Timelines {
     hints: Vec<String>,
     /// The addresses of nodes of this cluster that have called, and that the local log does not list.
     unlisted: Mutex<VecDeque<String>>,
+    /// The addresses of former members that cannot be fenced: since when, and why.
+    refusals: Mutex<BTreeMap<String, (Instant, String)>>,
     /// Held while this node moves to another timeline.
     transition: tokio::sync::Mutex<()>,
     /// Notified when this node has promised a takeover, or has changed its timeline.

@@ -14,9 +14,9 @@ use quorate_env::{Env, clock};
 use quorate_keyspace::FORK_TERMS;
 use quorate_log::{ShardId, stored_generation};
 use quorate_replica::recovery::rewind::{list_lost_writes, rewind};
-use quorate_replica::{Announcement, Identity, Secret, Timeline, TimelineClient, Transition};
+use quorate_replica::{Announcement, Contact, Identity, Secret, Timeline, TimelineClient, Transition};
 
-use super::follow::{OwnLog, choose, learn_lineage, stop_for_good};
+use super::follow::{OwnLog, choose, learn_lineage, stop_for_good, yield_to_retired};
 use super::{Fenced, INTERVAL, REQUEST_TIMEOUT, Superseded, Timelines};
 
 /// A node that has not started Raft.
@@ -54,7 +54,7 @@ impl StartingNode<'_> {
                     return rewind(self.env, identity, &later.timeline).await;
                 }
                 Some((later, Transition::Stop)) => stop_for_good(identity, &later)?,
-                None if own.is_fenced => clock::sleep(INTERVAL).await,
+                None if identity.timeline().is_fenced => clock::sleep(INTERVAL).await,
                 None => return Ok(()),
             }
         }
@@ -67,26 +67,37 @@ impl StartingNode<'_> {
     }
 
     /// The first start of a recovered cluster. It has no writes of its own yet, so it gives way to an old
-    /// cluster that serves again.
+    /// cluster that serves again, or that it cannot ask.
     async fn confirm_replacement(&self, own: &Timeline) -> io::Result<()> {
         let client = TimelineClient::new(self.env, self.identity, self.secret);
         let lineage = &own.lineage;
         let answers =
-            join_all(lineage.addresses.iter().map(|to| client.announce("", to, REQUEST_TIMEOUT))).await;
+            join_all(lineage.addresses.iter().map(|to| client.contact("", to, REQUEST_TIMEOUT))).await;
 
-        for report in answers.iter().flatten().filter(|report| report.has_leader) {
-            let Announcement { cluster, bus, timeline } = &report.announcement;
-            // The old cluster may serve under a new ID, if another directory was recovered too.
-            let mut its_clusters = timeline.lineage.predecessors.iter().chain([cluster]);
-            if its_clusters.any(|id| lineage.predecessors.contains(id)) {
-                let dir = self.identity.dir().display();
-                return Err(io::Error::other(format!(
-                    "the cluster that {dir} was recovered from has come back: the node at {bus} has a \
-                     leader. To keep that cluster, join it with an empty directory. Otherwise run `quorate \
-                     recover --data-dir {dir} --accept-loss --yes` again, with --separate to run beside it, \
-                     or with --replace to stop it and lose its later writes"
-                )));
-            }
+        for (bus, answer) in lineage.addresses.iter().zip(answers) {
+            let finding = match answer {
+                Contact::Answered(report) | Contact::Retired(report) => {
+                    // The old cluster may serve under a new ID, if another directory was recovered too.
+                    let Announcement { cluster, timeline, .. } = &report.announcement;
+                    let mut its_clusters = timeline.lineage.predecessors.iter().chain([cluster]);
+                    if !report.has_leader || !its_clusters.any(|id| lineage.predecessors.contains(id)) {
+                        continue;
+                    }
+                    format!("has come back: the node at {bus} has a leader")
+                }
+                Contact::Refused(why) => {
+                    format!("may have come back: the node at {bus} refuses the handshake ({why})")
+                }
+                Contact::Silent => continue,
+            };
+
+            let dir = self.identity.dir().display();
+            return Err(io::Error::other(format!(
+                "the cluster that {dir} was recovered from {finding}. To keep that cluster, join it with an \
+                 empty directory. Otherwise run `quorate recover --data-dir {dir} --accept-loss --yes` \
+                 again, with --separate to run beside it, or with --replace to stop it and lose its later \
+                 writes"
+            )));
         }
 
         self.identity.update_timeline(|own| own.is_provisional = false)
@@ -119,15 +130,18 @@ impl StartingNode<'_> {
     /// Returns the error that restarts this node, once there is a later timeline. A repair would wait for the
     /// earlier one for ever.
     pub(crate) async fn fenced(&self) -> io::Error {
+        let was_fenced = self.identity.timeline().is_fenced;
         loop {
             clock::sleep(REQUEST_TIMEOUT).await;
-            if let Ok(Some(_)) = self.find_later(REQUEST_TIMEOUT).await {
+            let has_found = matches!(self.find_later(REQUEST_TIMEOUT).await, Ok(Some(_)));
+            if has_found || (self.identity.timeline().is_fenced && !was_fenced) {
                 return io::Error::other(Fenced);
             }
         }
     }
 
-    /// Asks the known nodes once, and returns the first later timeline.
+    /// Asks the known nodes once, and returns the first later timeline. A member with a retired secret can
+    /// only fence this node.
     async fn find_later(&self, limit: Duration) -> io::Result<Option<(Announcement, Transition)>> {
         let identity = self.identity;
         let client = TimelineClient::new(self.env, identity, self.secret);
@@ -137,10 +151,17 @@ impl StartingNode<'_> {
         let log = OwnLog { is_empty: !identity.is_initialized(), has_several };
 
         let addresses = self.addresses_to_ask(&own, &log, &members);
-        let calls = addresses.iter().map(|to| client.announce(&self.timelines.bus, to, limit));
+        let calls = addresses.iter().map(|to| client.contact(&self.timelines.bus, to, limit));
         let mut pending = FuturesUnordered::from_iter(calls);
         while let Some(answer) = pending.next().await {
-            let Ok(other) = answer.map(|report| report.announcement) else { continue };
+            let other = match answer {
+                Contact::Answered(report) => report.announcement,
+                Contact::Retired(report) if members.contains(&report.announcement.bus) => {
+                    yield_to_retired(identity, &report.announcement)?;
+                    continue;
+                }
+                Contact::Retired(_) | Contact::Refused(_) | Contact::Silent => continue,
+            };
             let is_same_cluster = other.cluster == identity.cluster();
             // The promised takeover may still start, and relies on this node's log as it was reported.
             let breaks_promise = is_same_cluster && other.timeline.term < own.promised && !own.is_fenced;

@@ -1,20 +1,22 @@
 //! An emergency command runs when the local membership and timeline are most likely to be stale. So it first
 //! asks every node that it can reach, and the members that those nodes list (R197).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use quorate_replica::{Member, NodeReport};
+use quorate_replica::{Contact, Member, NodeReport};
 
-use super::Fenced;
+use super::{Fenced, RETIRED_SECRET};
 use crate::membership::Inner;
 
 /// The reports of the reachable nodes of this cluster.
 pub(crate) struct Survey {
     pub(crate) own: NodeReport,
     others: Vec<NodeReport>,
+    /// The addresses at which a node runs that gives no report, each with the reason.
+    refusals: BTreeMap<String, String>,
 }
 
 impl Survey {
@@ -46,6 +48,24 @@ impl Survey {
             report.term.max(last_entry_term).max(timeline.promised).max(timeline.rank())
         };
         self.reports().map(highest).max().unwrap_or(0)
+    }
+
+    /// Checks that no member has refused the handshake. Such a node is not lost: it may serve with the other
+    /// members, and a fork could not fence it.
+    pub(crate) fn check_refusals(&self) -> Result<(), String> {
+        for (id, member) in self.own.members.iter().chain(&self.newest().members) {
+            // A member that has moved has answered at another address.
+            if let Some(why) = self.refusals.get(&member.bus)
+                && self.report_of(member).is_none()
+            {
+                return Err(format!(
+                    "node {id} at {} refuses the handshake, so it may still serve: {why}. Correct that, or \
+                     stop the process at that address, or block the address in a firewall",
+                    member.bus
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that this node still belongs to the cluster.
@@ -81,25 +101,34 @@ impl Inner {
 
         let mut pending = FuturesUnordered::new();
         let mut others = Vec::new();
+        let mut refusals = BTreeMap::new();
+        let is_ours = |it: &NodeReport| it.announcement.cluster == self.consensus().identity().cluster();
         loop {
             for bus in std::mem::take(&mut found) {
                 if asked.insert(bus.clone()) {
-                    pending.push(async move { self.announce_to(&bus, limit).await });
+                    pending.push(async move { (self.announce_to(&bus, limit).await, bus) });
                 }
             }
 
-            let Some(answer) = pending.next().await else { break };
-            if let Ok(report) = answer
-                && report.announcement.cluster == self.consensus().identity().cluster()
-            {
-                // That node's log may list members which the local one lacks.
-                let members = report.members.values().filter(|member| !is_skipped(member));
-                found.extend(members.map(|member| member.bus.clone()));
-                others.push(report);
+            let Some((contact, bus)) = pending.next().await else { break };
+            match contact {
+                Contact::Answered(report) if is_ours(&report) => {
+                    // That node's log may list members which the local one lacks.
+                    let members = report.members.values().filter(|member| !is_skipped(member));
+                    found.extend(members.map(|member| member.bus.clone()));
+                    others.push(*report);
+                }
+                Contact::Retired(report) if is_ours(&report) => {
+                    refusals.insert(bus, RETIRED_SECRET.to_owned());
+                }
+                Contact::Refused(why) => {
+                    refusals.insert(bus, why);
+                }
+                Contact::Answered(_) | Contact::Retired(_) | Contact::Silent => {}
             }
         }
 
         // This node's report comes last, because an answer may have fenced it or changed its timeline.
-        Survey { own: self.own_report().await, others }
+        Survey { own: self.own_report().await, others, refusals }
     }
 }

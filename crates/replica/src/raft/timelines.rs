@@ -23,7 +23,7 @@ use crate::identity::Identity;
 use crate::identity::timeline::{Timeline, fork_term};
 use crate::transport::messages::{ForcedVoters, LogDoubts, Request};
 use crate::transport::regions::{Announcement, NodeReport, RegionRequest, RegionResponse};
-use crate::transport::{Dialer, JOIN_BYTES_MAX, Keyring, join_rpc};
+use crate::transport::{Class, Connection, Denied, Dialer, JOIN_BYTES_MAX, Keyring, join_rpc};
 use crate::types::{Member, NodeId, Vote, term_of};
 
 /// The search for the cluster version reads this much of the end of a log. The reads block.
@@ -74,6 +74,29 @@ pub(super) async fn skip_to_term(raft: &Raft, term: u64) {
     let _is_stopping = raft.append_entries(heartbeat).await;
 }
 
+/// The outcome of [`TimelineClient::contact`].
+pub enum Contact {
+    /// The node has the secret of this one.
+    Answered(Box<NodeReport>),
+    /// The node has proven only a retired secret, which may have leaked.
+    Retired(Box<NodeReport>),
+    /// A node runs there, and the handshake has failed for this reason: the secret, a certificate or a
+    /// version. It may be a member that serves, and nothing can fence it.
+    Refused(String),
+    /// No node has responded.
+    Silent,
+}
+
+/// Whether the peer has refused the handshake of the bus or of TLS. The operating system reports the same
+/// kind of error for a local firewall.
+fn is_refusal(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::PermissionDenied && error.raw_os_error().is_none()
+}
+
+async fn within<T>(limit: Duration, call: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(limit, call).await.map_err(|_| io::ErrorKind::TimedOut)?
+}
+
 /// Sends requests to members on any timeline, also before Raft runs.
 #[derive(Clone)]
 pub struct TimelineClient(pub(crate) Dialer);
@@ -100,15 +123,35 @@ impl TimelineClient {
     /// Announces the timeline of this node, which listens at `own`, to the node at `bus`. Returns that node's
     /// report.
     pub async fn announce(&self, own: &str, bus: &str, limit: Duration) -> io::Result<NodeReport> {
+        within(limit, async { self.announce_on(self.0.dial(0, bus, Class::Join).await?, own, bus).await })
+            .await
+    }
+
+    /// Like [`Self::announce`], but also tries the retired secrets, and distinguishes a refusal from silence.
+    pub async fn contact(&self, own: &str, bus: &str, limit: Duration) -> Contact {
+        let refusal = match self.announce(own, bus, limit).await {
+            Ok(report) => return Contact::Answered(Box::new(report)),
+            Err(error) if is_refusal(&error) => error,
+            Err(_) => return Contact::Silent,
+        };
+
+        let retry = async { self.announce_on(self.0.dial_with_retired_secret(bus).await?, own, bus).await };
+        if Denied::is_wrong_secret(&refusal)
+            && let Ok(report) = within(limit, retry).await
+        {
+            return Contact::Retired(Box::new(report));
+        }
+        Contact::Refused(refusal.to_string())
+    }
+
+    async fn announce_on(&self, connection: Connection, own: &str, bus: &str) -> io::Result<NodeReport> {
         let cluster = self.0.identity.cluster();
-        let request = self.announcement(own);
 
         // The handshake shows which request the node understands.
-        let request_for = |newest: u16| {
-            let is_known = level::behaviour(newest.clamp(level::OLDEST, level::NEWEST)).forks_by_timeline;
-            if is_known { request } else { RegionRequest::Status }
-        };
-        let response = self.call_with(bus, request_for, limit).await?;
+        let behaviour = level::behaviour(connection.max_level.clamp(level::OLDEST, level::NEWEST));
+        let request =
+            if behaviour.forks_by_timeline { self.announcement(own) } else { RegionRequest::Status };
+        let response = region_response(connection.call_once(&Request::Region(request)).await?)?;
 
         let mut report = match response {
             RegionResponse::Node(report) => *report,
@@ -121,20 +164,6 @@ impl TimelineClient {
         };
         bus.clone_into(&mut report.announcement.bus);
         Ok(report)
-    }
-
-    /// Announces the timeline of this node to a former member that may have missed a rotation of the cluster
-    /// secret.
-    pub async fn announce_with_retired_secret(
-        &self,
-        own: &str,
-        bus: &str,
-        limit: Duration,
-    ) -> io::Result<()> {
-        let request = Request::Region(self.announcement(own));
-        timeout(limit, self.0.notify_with_retired_secret(bus, &request))
-            .await
-            .map_err(|_| io::ErrorKind::TimedOut)?
     }
 
     fn announcement(&self, own: &str) -> RegionRequest {
@@ -151,18 +180,7 @@ impl TimelineClient {
         request: RegionRequest,
         limit: Duration,
     ) -> io::Result<RegionResponse> {
-        self.call_with(bus, |_| request, limit).await
-    }
-
-    async fn call_with(
-        &self,
-        bus: &str,
-        request_for: impl FnOnce(u16) -> RegionRequest,
-        limit: Duration,
-    ) -> io::Result<RegionResponse> {
-        let answer =
-            timeout(limit, join_rpc(&self.0, bus, |newest| Request::Region(request_for(newest)))).await;
-        region_response(answer.map_err(|_| io::ErrorKind::TimedOut)??)
+        region_response(within(limit, join_rpc(&self.0, bus, &Request::Region(request))).await?)
     }
 }
 
@@ -289,6 +307,14 @@ mod tests {
     fn the_batch_of_a_restarted_leader_does_not_lower_the_logged_version() {
         assert_eq!(highest_level([(None, 0), (Some(5), 50), (Some(8), 50), (Some(7), 50)].into_iter()), 8);
         assert_eq!(highest_level(std::iter::empty()), level::OLDEST);
+    }
+
+    #[test]
+    fn a_local_firewall_is_no_refusal() {
+        const EPERM: i32 = 1;
+        assert!(is_refusal(&Denied::unproven(String::new())) && is_refusal(&Denied::proven(String::new())));
+        assert!(!is_refusal(&io::Error::from_raw_os_error(EPERM)));
+        assert!(!is_refusal(&io::ErrorKind::ConnectionRefused.into()));
     }
 
     #[test]

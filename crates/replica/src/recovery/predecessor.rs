@@ -17,7 +17,7 @@ use quorate_keyspace::Keyspace;
 use super::unsafe_recovery::inspect;
 use crate::identity::Identity;
 use crate::identity::timeline::{ANY_CLUSTER, TERMS_PER_NODE, Timeline};
-use crate::raft::timelines::TimelineClient;
+use crate::raft::timelines::{Contact, TimelineClient};
 use crate::types::{Member, NodeId};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -128,11 +128,9 @@ impl Predecessor {
 
     /// Asks the members that a data directory lists whether their cluster still works. Changes nothing.
     ///
-    /// This command has no certificate, so it gets no answers under TLS. The node asks again at its first
-    /// start.
-    ///
     /// # Errors
-    /// If this is a member's own directory, and its cluster serves or has a later timeline.
+    /// If this is a member's own directory, and its cluster serves or has a later timeline. Also if a member
+    /// refuses the handshake, as it does under TLS, because this command has no certificate.
     pub async fn find(env: &Env, dir: &Path) -> io::Result<Succession> {
         let this = Self::of_directory(env, dir)?;
         let stored = Identity::stored_in(env, dir)?.unwrap_or_default();
@@ -156,16 +154,27 @@ impl Predecessor {
         let client = TimelineClient::new(env, &identity, secret);
         let mut addresses = client.recorded_peers();
         addresses.extend(this.members.values().map(|member| member.bus.clone()));
-        let answers = join_all(addresses.iter().map(|bus| client.announce("", bus, REQUEST_TIMEOUT))).await;
+        let answers = join_all(addresses.iter().map(|bus| client.contact("", bus, REQUEST_TIMEOUT))).await;
 
         // If the node of this directory responds, it runs on the original.
-        if answers.iter().flatten().any(|report| report.incarnation == identity.incarnation()) {
+        let own = identity.incarnation();
+        if answers.iter().any(|it| matches!(it, Contact::Answered(report) if report.incarnation == own)) {
             return copy();
         }
 
         let mut unknown = None;
         for (bus, answer) in addresses.iter().zip(answers) {
-            let Ok(report) = answer else { continue };
+            let report = match answer {
+                Contact::Answered(report) | Contact::Retired(report) => report,
+                Contact::Refused(why) => {
+                    return Err(io::Error::other(format!(
+                        "the node at {bus} refuses the handshake, so the cluster may still serve: {why}. If \
+                         the cluster is lost, stop that node. Or add --separate to make this directory a \
+                         separate database, or --replace to skip this check"
+                    )));
+                }
+                Contact::Silent => continue,
+            };
             let cluster = report.announcement.cluster;
             let refuse = |state| Err(refusal(&format!("the node at {bus} {state}")));
 

@@ -195,7 +195,7 @@ where
              intercepting the connection"
                 .to_owned(),
         )),
-        Welcome::WrongSecret => Err(Denied::unproven(WRONG_SECRET.to_owned())),
+        Welcome::WrongSecret => Err(Denied::wrong_secret(WRONG_SECRET.to_owned())),
     }
 }
 

@@ -8,7 +8,7 @@ use quorate_env::timeout;
 use serde::{Deserialize, Serialize};
 
 use super::messages::{Request, Response};
-use super::{Class, Dialer};
+use super::{Class, Denied, Dialer};
 use crate::identity::contradiction::{Cause, RunHistory};
 use crate::identity::position::Position;
 use crate::identity::{Identity, RunId};
@@ -83,13 +83,17 @@ impl HistoryReport {
 
 impl Dialer {
     /// Exchanges reports on log 0 with the node at `addr`, even if either node refuses the other as a member.
+    /// That node may prove only a [retired secret](super::retired_secrets).
     pub(crate) async fn exchange_reports(
         &self,
         addr: &str,
         own: impl FnOnce() -> HistoryReport,
     ) -> io::Result<HistoryReport> {
         let exchange = async {
-            let connection = self.dial(0, addr, Class::Join).await?;
+            let connection = match self.dial(0, addr, Class::Join).await {
+                Err(error) if Denied::is_wrong_secret(&error) => self.dial_with_retired_secret(addr).await?,
+                dialed => dialed?,
+            };
             if !exchanges_reports(&self.identity, connection.max_level) {
                 return Err(io::ErrorKind::Unsupported.into());
             }

@@ -76,9 +76,11 @@ impl Keyring {
         };
         let next = next.filter(|next| *next != current);
         let is_promoted = current != held[0];
+        // The operator may replace the secret while this node is down, so it is recorded in advance. Outside
+        // of a rotation, a failure can wait for the next reload.
+        let recorded = retired_secrets::record(env, dir, &held[0]);
         if is_promoted || next.is_some() {
-            // The operator may complete the rotation while this node is down.
-            retired_secrets::record(env, dir, &held[0])?;
+            recorded?;
         }
         if is_promoted {
             // The operator's copy may not be on disk yet.

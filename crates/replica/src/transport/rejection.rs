@@ -18,7 +18,7 @@ const RECENT: Duration = Duration::from_secs(10);
 #[derive(Clone, Default)]
 pub(super) struct Rejection {
     failures: Arc<Mutex<Option<Failures>>>,
-    is_by_identity: Arc<AtomicBool>,
+    may_be_rolled_back: Arc<AtomicBool>,
 }
 
 struct Failures {
@@ -30,12 +30,19 @@ struct Failures {
 impl Rejection {
     /// Records the outcome of a connection attempt.
     pub(super) fn record(&self, error: Option<&io::Error>) {
-        self.is_by_identity.store(error.is_some_and(Denied::is_proven), Ordering::Relaxed);
+        let is_suspect = error.is_some_and(|it| Denied::is_proven(it) || Denied::is_wrong_secret(it));
+        self.may_be_rolled_back.store(is_suspect, Ordering::Relaxed);
+
         let mut failures = self.failures.lock().expect("not poisoned");
         match error {
-            // The TLS layer reports this kind, too. A member that has proven the secret states reasons that
+            // The TLS layer reports both kinds. A member that has proven the secret states reasons that
             // have their own warnings.
-            Some(error) if error.kind() == io::ErrorKind::PermissionDenied && !Denied::is_proven(error) => {
+            Some(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::PermissionDenied | io::ErrorKind::ConnectionAborted
+                ) && !Denied::is_proven(error) =>
+            {
                 let last = Instant::now();
                 let earlier = failures.as_ref().filter(|earlier| earlier.last.elapsed() < RECENT);
                 let first = earlier.map_or(last, |earlier| earlier.first);
@@ -48,9 +55,10 @@ impl Rejection {
         }
     }
 
-    /// Whether the last handshake has failed although both nodes know the cluster secret.
-    pub(super) fn is_by_identity(&self) -> bool {
-        self.is_by_identity.load(Ordering::Relaxed)
+    /// Whether the last handshake has failed for an identity or for the secret. A restored data directory
+    /// causes both.
+    pub(super) fn may_be_rolled_back(&self) -> bool {
+        self.may_be_rolled_back.load(Ordering::Relaxed)
     }
 
     /// The cause, if handshakes have been failing for a while and still are.

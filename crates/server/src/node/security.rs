@@ -17,6 +17,7 @@ pub(crate) async fn monitor(cluster: Cluster, tls: Arc<Tls>) {
     loop {
         cluster.set_process_warning("certificate", tls.warning());
         cluster.set_process_warning("handshakes", failing_handshakes(&cluster));
+        cluster.set_process_warning("unfenced", unfenced_nodes(&cluster));
         let consensus = cluster.consensus().clone();
         let Ok(reloaded) = tokio::task::spawn_blocking(move || consensus.reload_secrets()).await else {
             return;
@@ -36,5 +37,16 @@ fn failing_handshakes(cluster: &Cluster) -> Option<String> {
     let failing = cluster.consensus().failing_handshakes();
     let each: Vec<_> =
         failing.iter().map(|(id, why)| format!("cannot connect to node {id}: {why}")).collect();
+    (!each.is_empty()).then(|| each.join("; "))
+}
+
+fn unfenced_nodes(cluster: &Cluster) -> Option<String> {
+    let describe = |(bus, why): (String, String)| {
+        format!(
+            "a node at {bus}, the address of a former member, cannot be fenced and may accept writes beside \
+             this cluster: stop it, unless it belongs to another database ({why})"
+        )
+    };
+    let each = Vec::from_iter(cluster.unfenced_addresses().into_iter().map(describe));
     (!each.is_empty()).then(|| each.join("; "))
 }

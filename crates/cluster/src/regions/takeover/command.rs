@@ -81,6 +81,7 @@ impl Cluster {
 
             // A region that has the voters may be about to elect a leader.
             if !has_voters || is_last {
+                survey.check_refusals()?;
                 match inner.attempt_takeover(&survey, false).await {
                     Ok(()) => break,
                     Err(why) if is_last => return Err(why),

@@ -177,6 +177,6 @@ impl Consensus {
             Dialer { env: env.clone(), identity: identity.clone(), keyring: Keyring::new(secret.clone()) };
         // The receiver takes `newest` from the handshake.
         let request = Request::Join(JoinRequest { id, member, pace, newest: 0 });
-        crate::transport::join_rpc(&dialer, bus, |_| request).await.map(Outcome::from_response)
+        crate::transport::join_rpc(&dialer, bus, &request).await.map(Outcome::from_response)
     }
 }
