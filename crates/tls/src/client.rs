@@ -6,12 +6,13 @@ use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::ensure;
 use clap::Args;
 use quorate_env::Stream;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, StreamOwned};
 
-use crate::material::{CertAndKey, ca_file, server_name};
+use crate::client_files::ClientFiles;
+use crate::material::{ca_file, server_name};
 use crate::stream::EncryptedStream;
 use crate::trust::{Trust, provider};
 use crate::{cause, dial_failure};
@@ -41,27 +42,16 @@ pub struct TlsOptions {
 }
 
 impl TlsOptions {
-    /// Builds the client configuration. Returns `None` without `--tls`.
+    /// Builds the client configuration, which follows changes of the files. Returns `None` without `--tls`.
     pub fn config(&self) -> anyhow::Result<Option<Arc<ClientConfig>>> {
         if !self.tls {
             return Ok(None);
         }
-        let trust = Arc::new(match &self.cacert {
-            Some(file) => Trust::new(ca_file(file).map_err(anyhow::Error::msg).context("--cacert")?),
-            None => system_trust()?,
-        });
+        let files = Arc::new(ClientFiles::open(self.clone())?);
         let builder =
             ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-        let builder = builder.dangerous().with_custom_certificate_verifier(trust.clone());
-        let config = match (&self.cert, &self.key) {
-            (Some(cert), Some(key)) => {
-                let pair = CertAndKey::load(("--cert", cert), ("--key", key), &trust);
-                builder
-                    .with_client_cert_resolver(pair.map_err(|(name, why)| anyhow!("{name}: {why}"))?.resolver)
-            }
-            _ => builder.with_no_client_auth(),
-        };
-        Ok(Some(Arc::new(config)))
+        let builder = builder.dangerous().with_custom_certificate_verifier(files.clone());
+        Ok(Some(Arc::new(builder.with_client_cert_resolver(files))))
     }
 }
 
@@ -80,7 +70,7 @@ pub fn https_config(file: Option<&Path>, needs_trust: bool) -> anyhow::Result<Cl
 }
 
 /// The CAs of the operating system, or those that `SSL_CERT_FILE` and `SSL_CERT_DIR` name.
-fn system_trust() -> anyhow::Result<Trust> {
+pub(crate) fn system_trust() -> anyhow::Result<Trust> {
     let found = rustls_native_certs::load_native_certs();
     let why = found.errors.first().map_or_else(String::new, |error| format!(" ({error})"));
     let trust = Trust::new(found.certs);

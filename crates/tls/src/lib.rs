@@ -14,6 +14,7 @@
 //! | `network` | the `Network` that adds TLS to a node's connections |
 //! | `stream` | an established TLS connection |
 //! | [`client`] | TLS for the subcommands and the proxy |
+//! | `client_files` | reloads their CA and certificate |
 //! | [`ca`] | `quorate tls`, a minimal private CA |
 //!
 //! The files are reloaded when they change (checked every 10 seconds), at SIGHUP and at CONFIG SET. Valid
@@ -25,6 +26,7 @@
 pub mod ca;
 mod cause;
 pub mod client;
+mod client_files;
 mod deferred;
 mod expiry;
 mod failures;
@@ -200,10 +202,26 @@ impl Tls {
     /// Completes the handshake of a client or a node. A failure is logged.
     async fn accept(&self, stream: Stream, peer_kind: PeerKind, from: SocketAddr) -> io::Result<Stream> {
         let material = self.material();
+        // Active-active regions call the client port, and the handshake cannot tell them from clients.
+        let has_regions = peer_kind == PeerKind::Client && !(self.parameters)("region-secret").is_empty();
         let accepted = self.run_handshake(async move {
             let material = material.ok_or_else(no_certificate)?;
-            let config = if peer_kind == PeerKind::Client { &material.clients } else { &material.nodes };
-            EncryptedStream::new(handshake(config.clone(), stream).await?.into())
+            let config = match peer_kind {
+                PeerKind::Client if has_regions => &material.clients_and_regions,
+                PeerKind::Client => &material.clients,
+                PeerKind::Node => &material.nodes,
+            };
+            let stream = handshake(config.clone(), stream).await?;
+
+            let verifier = material.deferred_verifier.as_ref().filter(|_| has_regions);
+            let presented = verifier.zip(stream.get_ref().1.peer_certificates());
+            let has_expired = presented.is_some_and(|(verifier, chain)| verifier.verify(chain).is_err());
+
+            let mut stream = EncryptedStream::new(stream.into())?;
+            if has_expired {
+                stream.mark_expired();
+            }
+            Ok(stream)
         });
         let link = if peer_kind == PeerKind::Client { Link::Client } else { Link::FromNode };
         Ok(Box::new(accepted.await.inspect_err(|error| log_failure(link, from, error))?))
@@ -216,7 +234,7 @@ impl Tls {
         let accepted = self.run_handshake(async move {
             let material = material.ok_or_else(no_certificate)?;
             let stream = handshake(material.http.clone(), stream).await?;
-            let presented = material.http_verifier.as_ref().zip(stream.get_ref().1.peer_certificates());
+            let presented = material.deferred_verifier.as_ref().zip(stream.get_ref().1.peer_certificates());
             let verification = presented.map(|(verifier, chain)| verifier.verify(chain));
             if let Some(Err(error)) = &verification {
                 failures::record(Link::HttpCertificate, &from.to_string(), &cause::of_tls(error, CA_FILE));

@@ -30,9 +30,11 @@ const PROTOCOLS: &str = "tls-protocols";
 /// The rustls configurations for clients, HTTP, and inbound and outbound bus connections.
 pub(crate) struct Material {
     pub(crate) clients: Arc<ServerConfig>,
+    /// Like `clients`, with the grace period for the nodes of other active-active regions.
+    pub(crate) clients_and_regions: Arc<ServerConfig>,
     pub(crate) http: Arc<ServerConfig>,
-    /// Verifies the certificates of HTTP callers. `None` if clients are not asked for one.
-    pub(crate) http_verifier: Option<Arc<DeferredVerifier>>,
+    /// Verifies a client certificate after the handshake. `None` if clients are not asked for one.
+    pub(crate) deferred_verifier: Option<Arc<DeferredVerifier>>,
     pub(crate) nodes: Arc<ServerConfig>,
     pub(crate) outbound: Arc<ClientConfig>,
     /// The validity of the node's server certificate and of its client certificate.
@@ -96,9 +98,9 @@ impl Material {
             ClientCertMode::Ignored => Arc::new(NoClientAuth),
         };
         // HTTP asks for a certificate if the client port does, and completes the handshake without one.
-        let http_verifier =
+        let deferred_verifier =
             (asks != ClientCertMode::Ignored).then(|| Arc::new(DeferredVerifier(trust.clone())));
-        let http = http_verifier.clone().map_or_else(|| clients.clone(), |verifier| verifier as _);
+        let http = deferred_verifier.clone().map_or_else(|| clients.clone(), |verifier| verifier as _);
         let chains = [&own.chain[..], &calling.chain[..]];
         let ca_expiry = CaExpiry::first_of(&trust.authorities(chains), chains);
         let to_nodes = ClientConfig::builder_with_provider(provider())
@@ -108,9 +110,10 @@ impl Material {
             .with_custom_certificate_verifier(Arc::new(NodeServerVerifier(trust.clone())))
             .with_client_cert_resolver(calling.resolver);
         Ok(Some(Self {
-            clients: server_config(&own, clients, &versions)?,
+            clients: server_config(&own, clients.clone(), &versions)?,
+            clients_and_regions: server_config(&own, Arc::new(NodeClientVerifier(clients)), &versions)?,
             http: server_config(&own, http, &versions)?,
-            http_verifier,
+            deferred_verifier,
             nodes: server_config(&own, Arc::new(NodeClientVerifier(trust)), &[&TLS13])?,
             outbound: Arc::new(to_nodes),
             validity: [own.validity, calling.validity],
@@ -134,7 +137,7 @@ impl Material {
 pub(crate) struct CertAndKey {
     pub(crate) resolver: Arc<SingleCertAndKey>,
     chain: Vec<CertificateDer<'static>>,
-    validity: Validity,
+    pub(crate) validity: Validity,
 }
 
 impl CertAndKey {
