@@ -10,8 +10,9 @@ import urllib.request
 from pathlib import Path
 
 import pytest
+from support.active_regions import order
 from support.cluster import HTTP_OFFSET, SLOW_ELECTIONS, Cluster, binary, eventually
-from support.resp_client import Connection
+from support.resp_client import Connection, ErrorReply
 
 pytestmark = pytest.mark.slow_elections
 
@@ -372,3 +373,28 @@ def test_the_proxy_logs_that_a_node_refuses_it(node, pki, make_cluster, tmp_path
             eventually(lambda: f"with the node {node.tls_addr}: it does not trust the CA" in log.read_text(), "the proxy logs it")
         finally:
             proxy.kill()
+
+
+@pytest.mark.extended
+def test_only_another_region_may_use_an_expired_certificate(make_cluster, pki):
+    pki.signed("lapsed", "root", start=-7 * DAY, end=-HOUR)
+
+    def region(name):
+        cluster = make_cluster(["region-secret=a secret of the regions", f"region={name}", "shard-logs=shared"])
+        port = next(cluster.ports)
+        node = cluster.add(*sets({"tls-port": port, "region-addresses": f"rediss://127.0.0.1:{port}", **pki.settings("lapsed", "root")}))
+        node.tls_port = port
+        node.wait_answers()
+        return node
+
+    east, west = region("east"), region("west")
+    order(west, "JOIN", f"rediss://127.0.0.1:{east.tls_port}")
+    order(east, "WRITERS", "cart:", "east", "west")
+    eventually(lambda: west.call("SET", "home", 1), "the write is forwarded")
+
+    use(east, pki, "direct", "root")
+    for command in (["SET", "home", 2], ["GET", "home"], ["AUTH", "default", "any"]):
+        with pki.connect(east.tls_port, "lapsed", "root") as connection, pytest.raises(ErrorReply, match="certificate has expired"):
+            connection.call(*command)
+    assert east.call("GET", "home") == b"1" and pki.is_served(east.tls_port, "direct", "root")
+    assert not pki.is_served(east.tls_port, "stranger", "root") and not pki.is_served(east.tls_port, None, "root")

@@ -106,6 +106,14 @@ impl ServerCertVerifier for NodeServerVerifier {
 pub(crate) struct NodeClientVerifier(pub(crate) Arc<dyn ClientCertVerifier>);
 
 impl ClientCertVerifier for NodeClientVerifier {
+    fn offer_client_auth(&self) -> bool {
+        self.0.offer_client_auth()
+    }
+
+    fn client_auth_mandatory(&self) -> bool {
+        self.0.client_auth_mandatory()
+    }
+
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.0.root_hint_subjects()
     }

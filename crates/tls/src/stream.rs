@@ -33,13 +33,19 @@ impl EncryptedStream {
             TlsStream::Server(stream) => stream.get_ref().1.export_keying_material([0; 32], BINDING, None),
         };
         let binding = binding.map_err(|error: rustls::Error| io::Error::other(error))?;
-        Ok(Self { stream, secured: TlsPeer { name, binding }, dialed: None })
+        Ok(Self { stream, secured: TlsPeer { name, binding, has_expired: false }, dialed: None })
     }
 
     /// Marks the stream as outbound to `addr`. If that node rejects this side's certificate, the first read
     /// reports a failed handshake.
     pub(crate) fn dialed(self, addr: &str) -> Self {
         Self { dialed: Some(addr.into()), ..self }
+    }
+
+    /// Records that the certificate was accepted only within the grace period. It names no user.
+    pub(crate) fn mark_expired(&mut self) {
+        self.secured.has_expired = true;
+        self.forget_name();
     }
 
     /// Drops the common name of an unverified certificate.

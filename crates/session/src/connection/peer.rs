@@ -10,6 +10,9 @@ pub(crate) struct Peer {
     pub(crate) local_addr: String,
     /// Whether the connection uses TLS.
     pub(crate) is_tls: Cell<bool>,
+    /// See [`quorate_env::TlsPeer::has_expired`]. Such a connection takes no fast path, and stays on the main
+    /// thread, so that each of its commands is checked.
+    pub(crate) has_expired_certificate: Cell<bool>,
     /// Whether it comes through a proxy.
     pub(crate) is_proxied: Cell<bool>,
     /// A proxy has declared that its client is on another host.
