@@ -160,6 +160,9 @@ impl Inner {
         if let Err(why) = self.check_removal(view, id) {
             return Outcome::Failed(format!("nothing was changed: {why}"));
         }
+        if let Err(why) = self.until_changesets_copied(id).await {
+            return Outcome::Failed(format!("nothing was changed: {why}"));
+        }
 
         if id == self.consensus().identity().node_id() {
             return match self.transfer(None).await {

@@ -56,6 +56,11 @@ pub(super) async fn drain(node: &Node, id: NodeId) -> Result<String, CommandErro
             "TRYAGAIN node {id} is drained, but the others have not taken over yet{why}"
         ))
     })?;
+    cluster
+        .until_changesets_copied(id)
+        .await
+        .map_err(|why| CommandError::new(format!("TRYAGAIN node {id} is drained, but {why}")))?;
+
     let vote =
         if cluster.view().voters.contains(&id) { "no learner can take its vote" } else { "it has no vote" };
     Ok(format!("node {id} can be stopped: it leads nothing, and {vote}"))

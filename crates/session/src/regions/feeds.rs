@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock, timeout};
+use quorate_keyspace::Keyspace;
 use quorate_keyspace::regions::{
     self, Changeset, ChangesetError, Inboxes, LinkState, RegionId, Regions, Target,
 };
@@ -369,6 +370,8 @@ pub(super) async fn fill_gaps(node: &Node) {
             .iter()
             .map(|(region, (floor, last))| (*region, node.changesets.first_missing(*region, *floor), *last));
         let missing = Vec::from_iter(missing.filter(|(_, first, last)| first <= last));
+        let index = node.replica.with_keyspace(Keyspace::index);
+        node.cluster.set_changesets_complete(missing.is_empty().then_some(index));
         node.cluster.set_process_warning("active-active regions", status::warning(node, !missing.is_empty()));
         if missing.is_empty() {
             sources.clear();

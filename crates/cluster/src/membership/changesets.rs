@@ -1,0 +1,90 @@
+//! Keeps the changesets of an active-active region when one of its nodes leaves.
+//!
+//! A snapshot has no changesets, so a new node serves and votes while it still fetches them. Until it has
+//! them, the older nodes may have the only copies of writes that another region lacks.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_env::{Instant, clock};
+use quorate_replica::NodeId;
+
+use super::{Cluster, Inner};
+
+/// The monitoring query for the index of [`Cluster::set_changesets_complete`]. Releases before 0.3.0 have no
+/// answer to it.
+pub(super) const QUERY: &str = "changesets-complete";
+/// Every binary that supports this cluster version answers the query.
+const ANSWERS_SINCE: u16 = 9;
+
+/// How long a drain or a removal waits for the voters. A node checks its changesets once per second.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Cluster {
+    /// Records that this node has all changesets that the state at log index `index` retains. `None` means
+    /// that it lacks some.
+    pub fn set_changesets_complete(&self, index: Option<u64>) {
+        self.inner.changesets_complete.store(index.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// Waits briefly until the other voters have the changesets of the node `leaving`.
+    ///
+    /// # Errors
+    /// A message for the operator.
+    pub async fn until_changesets_copied(&self, leaving: NodeId) -> Result<(), String> {
+        self.inner.until_changesets_copied(leaving).await
+    }
+}
+
+impl Inner {
+    pub(super) async fn until_changesets_copied(&self, leaving: NodeId) -> Result<(), String> {
+        if !self.health.is_active_active.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+
+        let began = Instant::now();
+        // An answer about an earlier index may predate the snapshot that has left a gap.
+        let index = self.consensus().view().committed;
+        while let Some(id) = self.voter_that_needs(leaving, index).await {
+            if began.elapsed() > FETCH_TIMEOUT {
+                return Err(format!(
+                    "node {id} still fetches changesets for other regions, and node {leaving} may have their \
+                     only copy. Keep it running, and try again"
+                ));
+            }
+            clock::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// A voter that may lack changesets up to log index `index`, and can get them from `leaving`.
+    async fn voter_that_needs(&self, leaving: NodeId, index: u64) -> Option<NodeId> {
+        let view = self.consensus().view();
+        let liveness = self.liveness();
+        let is_live_with_data = |id: NodeId| !view.is_witness(id) && !liveness.is_down(id);
+
+        // Waiting for changesets that no running node has would block the replacement of a lost node.
+        if !is_live_with_data(leaving) || self.changesets_complete_on(leaving).await == Some(0) {
+            return None;
+        }
+        for id in view.voters.iter().copied().filter(|id| *id != leaving && is_live_with_data(*id)) {
+            let has_all = match self.changesets_complete_on(id).await {
+                Some(complete) => complete >= index,
+                None => self.consensus().identity().max_level_of(id) < ANSWERS_SINCE,
+            };
+            if !has_all {
+                return Some(id);
+            }
+        }
+        None
+    }
+
+    /// The answer of a member to [`QUERY`], if it gives one.
+    async fn changesets_complete_on(&self, id: NodeId) -> Option<u64> {
+        if id == self.consensus().identity().node_id() {
+            return Some(self.changesets_complete.load(Ordering::Relaxed));
+        }
+        self.consensus().query_monitor(id, QUERY.to_owned()).await?.parse().ok()
+    }
+}

@@ -1,0 +1,38 @@
+"""An active-active region that moves to new hosts while another region lacks its writes."""
+
+import pytest
+from support.active_regions import SECRET, group, merge, refused
+from support.cluster import eventually
+
+pytestmark = [pytest.mark.slow_elections, pytest.mark.extended]
+
+
+def test_a_node_leaves_only_once_the_other_voters_have_its_changesets(region):
+    old = region("east", "snapshot-log-size=1mb", "log-keep-size=0", "segment-size=1mb", nodes=2)
+    east, west = old.cluster, region("west")
+    group(old, west)
+    merge(old, west)
+    west.kill()
+    old.call("SET", "unsent", "in the gap")
+    for n in range(100):
+        old.call("SET", f"page{n % 4}", "x" * 100_000)
+
+    # With another secret, these nodes get a snapshot but cannot fetch changesets.
+    for _ in range(3):
+        east.add(settings=["region-secret=not the secret of the regions"]).wait_answers()
+    new = east.nodes[2:]
+    east.wait_voters(3)
+    eventually(lambda: "lacks changesets" in str(new[0].status()), "a new node has a gap")
+    with new[0].connect(timeout=120) as connection:
+        refused(connection, "nothing was changed: node . still fetches changesets", "QUORATE", "NODE", "REMOVE", 1)
+        refused(connection, "TRYAGAIN node 1 is drained, but node . still fetches", "QUORATE", "NODE", "DRAIN", 1)
+
+    for node in new:
+        node.call("CONFIG", "SET", *SECRET.split("="))
+    for node in east.nodes[:2]:
+        eventually(lambda node=node: new[0].call("QUORATE", "NODE", "DRAIN", node.number, timeout=60), "it can stop", timeout=120)
+        node.kill()
+        eventually(lambda node=node: new[0].call("QUORATE", "NODE", "REMOVE", node.number, timeout=60), "it is removed")
+
+    west.launch()
+    eventually(lambda: west.call("GET", "unsent") == b"in the gap", "west gets the write", timeout=120)
