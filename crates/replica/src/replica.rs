@@ -148,6 +148,8 @@ struct Shared {
     ready: Cell<bool>,
     /// On a witness: the index as of which it has the settings and users. Otherwise `u64::MAX`.
     metadata_index: Cell<u64>,
+    /// See [`Replica::set_logs_share_voters`].
+    logs_share_voters: Cell<bool>,
     /// The number of calls of [`Replica::read_now`].
     read_now: Cell<u64>,
     /// Blocked commands that sessions have asked to unblock.
@@ -355,6 +357,7 @@ impl Replica {
         let (answers, answers_rx) = mpsc::unbounded_channel();
         let shared = Shared {
             metadata_index: Cell::new(if fetches_metadata { 0 } else { u64::MAX }),
+            logs_share_voters: Cell::new(false),
             consensus,
             changesets: inner.changesets.clone(),
             conflict_archive: inner.conflict_archive.clone(),

@@ -354,6 +354,11 @@ impl Shards {
     /// If the shared log exceeds `most` bytes, makes the shard that pins its oldest segment compact its log.
     /// Otherwise a rarely written shard would retain the log of all the others (R48).
     pub fn limit_log_size(&self, most: u64) {
+        // A witness applies `follower-log-max` to all logs together only if a data node misses them together.
+        let voters = Vec::from_iter(self.running().iter().map(|shard| shard.consensus().view().voters));
+        let share_voters = voters.iter().all(|of_shard| *of_shard == voters[0]);
+        self.running().iter().for_each(|shard| shard.set_logs_share_voters(share_voters));
+
         // Large shards retain that much log anyway, and their snapshots would cost more than they free.
         let most = most.max(2 * self.sum(Replica::snapshot_bytes));
         let stats = self.opened()[0].consensus().log().stats();

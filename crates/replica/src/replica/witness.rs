@@ -63,18 +63,35 @@ impl Replica {
     /// The last index that all data voters have on disk. If the witness is out of space, the last index that
     /// any of them has.
     async fn purgeable_index(&self, view: &RaftView) -> u64 {
-        let consensus = self.consensus();
         let durable = join_all(data_voters(view).map(|id| self.durable_index_of(id))).await;
 
         // A voter that does not respond counts as having nothing.
         let indexes = durable.into_iter().map(|index| index.unwrap_or(0));
         inject!(WitnessCompactsEarly => return indexes.max().unwrap_or(0));
 
-        let log_bytes_max = self.shared.inner.borrow().options.follower_log_max;
-        let is_full = consensus.log.stats().bytes_on_disk > log_bytes_max
-            || consensus.disk_space().is_some_and(|room| room.is_short);
-        let upto = if is_full { indexes.max() } else { indexes.min() };
+        let upto = if self.is_out_of_log_space() { indexes.max() } else { indexes.min() };
         upto.unwrap_or(0)
+    }
+
+    /// Records whether all logs of this node have the same voters.
+    pub fn set_logs_share_voters(&self, share_voters: bool) {
+        self.shared.logs_share_voters.set(share_voters);
+    }
+
+    /// Whether the witness must stop retaining this log for a data voter that lags.
+    fn is_out_of_log_space(&self) -> bool {
+        let consensus = self.consensus();
+        let room = consensus.disk_space();
+
+        // A voter has not missed the entries of other groups, but its own entries pin their segments. Only
+        // `disk-free-min` then limits the files, unless its value 1 has disabled it.
+        let is_disk_checked = room.is_some_and(|room| room.least > 1);
+        let bytes = if is_disk_checked && !self.shared.logs_share_voters.get() {
+            consensus.log.state(consensus.shard()).bytes
+        } else {
+            consensus.log.stats().bytes_on_disk
+        };
+        bytes > self.shared.inner.borrow().options.follower_log_max || room.is_some_and(|room| room.is_short)
     }
 
     /// The last index that node `id` has both applied and fsynced. `None` if it does not respond.
