@@ -42,6 +42,11 @@ pub const SHARDED_EPOCH: u32 = 1 << 31;
 /// used (R12).
 pub const SEMANTICS: u16 = level::NEWEST;
 
+/// The version in the header of a payload that is not a log entry. Such a payload may be nested in a logged
+/// command or sent to a peer, so every release must be able to parse it. It selects no behaviour.
+const PORTABLE_SEMANTICS: u16 = 5;
+const _: () = assert!(level::OLDEST <= PORTABLE_SEMANTICS, "logs and peers have payloads of this version");
+
 /// The size of the header in bytes.
 pub const HEADER_LEN: usize = 55;
 
@@ -417,10 +422,11 @@ impl BatchBuilder {
         self.commands == 0
     }
 
-    /// Returns a payload for [`only_element`]. It is not meant for the log.
+    /// Returns a payload that is not a log entry by itself. Every release can parse its header, so it may be
+    /// nested in a logged command or sent to a peer.
     #[must_use]
     pub fn finish_alone(self) -> Vec<u8> {
-        self.finish(&Header { semantics: SEMANTICS, ..Header::default() })
+        self.finish(&Header { semantics: PORTABLE_SEMANTICS, ..Header::default() })
     }
 
     /// Returns the payload. The time and the seed can be patched again later.
@@ -454,14 +460,28 @@ impl BatchBuilder {
     }
 }
 
-/// The single element of a payload that this process built.
+/// Checks that the header and all elements of a payload can be parsed.
+pub(crate) fn check(payload: &[u8]) -> Result<(), BatchError> {
+    let (_, mut reader) = BatchReader::new(payload)?;
+    while reader.next_element()?.is_some() {}
+    Ok(())
+}
+
+/// The first element of a payload from a peer.
+///
+/// # Errors
+/// If the payload has no valid element, or an unknown format or version.
+pub fn first_element(payload: &[u8]) -> Result<Element<'_>, BatchError> {
+    BatchReader::new(payload)?.1.next_element()?.ok_or(BatchError::Damaged)
+}
+
+/// The single element of a payload that this process built, or has checked with [`first_element`].
 ///
 /// # Panics
 /// If there is none.
 #[must_use]
 pub fn only_element(payload: &[u8]) -> Element<'_> {
-    let (_, mut reader) = BatchReader::new(payload).expect("written by this node");
-    reader.next_element().ok().flatten().expect("the payload has an element")
+    first_element(payload).expect("written or checked by this node")
 }
 
 /// The elements of a payload that this node built.
@@ -763,6 +783,22 @@ mod tests {
         payload[1] = 99;
         assert_eq!(parse_header(&payload), Err(BatchError::Unsupported { format: FORMAT, semantics: 99 }));
         assert_eq!(parse_header(&payload[..2]), Err(BatchError::Damaged));
+    }
+
+    #[test]
+    fn every_release_can_parse_a_payload_that_is_not_an_entry() {
+        let payload = BatchBuilder::new().finish_alone();
+        assert_eq!(payload[..3], [1, 5, 0], "format 1 and version 5, as in the first release");
+        assert!(parse_header(&payload).is_ok());
+    }
+
+    #[test]
+    fn a_payload_without_a_readable_element_is_an_error() {
+        let mut payload = sample();
+        assert!(first_element(&payload).is_ok());
+        assert!((0..HEADER_LEN + 9).all(|len| first_element(&payload[..len]).is_err()));
+        payload[1] = 99;
+        assert!(first_element(&payload).is_err());
     }
 
     #[test]

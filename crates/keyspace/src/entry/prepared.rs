@@ -15,6 +15,11 @@ use crate::state::storage::table::GROUP;
 use crate::state::transactions::shared_locks::fingerprint;
 use crate::state::transactions::txn_locks::TxnId;
 
+/// The version that release 0.2.0 writes into the header of prepared commands, at any cluster version.
+const RELEASED_SEMANTICS: u16 = 8;
+
+const CHECKED: &str = "prepared commands are parsed when their lock is granted or loaded";
+
 /// Passes each reply to the gateway node of the transaction, which need not be that of the entry.
 struct PreparedHost<'a>(&'a mut dyn Host, TxnId);
 
@@ -27,7 +32,13 @@ impl Host for PreparedHost<'_> {
 impl Keyspace {
     /// The fingerprints of the keys in a batch. `None` unless this log can prepare all its commands.
     pub(crate) fn fingerprints(&self, payload: &[u8]) -> Option<Vec<u64>> {
-        let (mut reader, mut keys) = (BatchReader::new(payload).ok()?.1, Vec::new());
+        let (header, mut reader) = BatchReader::new(payload).ok()?;
+        // A replica of an older release cannot parse such a header, and all replicas must decide alike.
+        if header.semantics > self.meta.level.max(RELEASED_SEMANTICS) {
+            return None;
+        }
+
+        let mut keys = Vec::new();
         while let Some(element) = reader.next_element().ok()? {
             let Element::Command { args, .. } = &element else { return None };
             let command =
@@ -47,11 +58,11 @@ impl Keyspace {
             else {
                 continue;
             };
-            let Ok((_, mut reader)) = BatchReader::new(&prepared.payload) else { continue };
+            let (_, mut reader) = BatchReader::new(&prepared.payload).expect(CHECKED);
             self.begin_prepared(reader.clone());
             let header = Header { seed: Random::for_command(seed, tid.node, tid.n), ..Header::default() };
             let (mut group, mut n) = (SmallVec::<Element<'_>, GROUP>::new(), 0);
-            while reader.next_elements(GROUP, &mut group).is_ok() && !group.is_empty() {
+            while reader.next_elements(GROUP, &mut group).expect(CHECKED) || !group.is_empty() {
                 for (element, hash) in group.iter().zip(self.prefetch_elements(&group)) {
                     self.begin_request();
                     self.known_hash = hash;

@@ -24,7 +24,8 @@ pub(super) fn take_txn_record(txn_locks: &mut TxnLocks, mut body: &[u8]) -> Resu
         record::SHARED_LOCK => {
             let (since_ms, payload) = (number()?, take_bytes(&mut body)?.to_vec());
             let keys = take_bytes(&mut body)?.as_chunks().0.iter().map(|key| u64::from_le_bytes(*key));
-            txn_locks.insert_shared(tid, PreparedCommands::new(payload, keys.collect()), since_ms)
+            crate::batch::check(&payload).is_ok()
+                && txn_locks.insert_shared(tid, PreparedCommands::new(payload, keys.collect()), since_ms)
         }
         record::KEY => txn_locks.restore_key(tid, take_bytes(&mut body)?),
         record::SLOTS => match (u16::try_from(number()?), u16::try_from(number()?)) {
