@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_keyspace::batch::only_element;
+use quorate_keyspace::batch::{first_element, only_element};
 use quorate_keyspace::command::lookup;
 use quorate_keyspace::{CommandError, Element, INTERNAL_ERROR};
 use quorate_replica::{ForwardedSearch, SearchKind, SearchRequest, SearchResponse};
@@ -73,7 +73,7 @@ impl Node {
     fn can_search_at_once(&self, search: &ForwardedSearch) -> bool {
         let is_built = match (search.kind, only_element(&search.payload)) {
             (SearchKind::Query | SearchKind::Drop, Element::Command { db, args, .. }) => {
-                self.build_of(db, args[1]) == Some(Build::Complete)
+                args.get(1).and_then(|name| self.build_of(db, name)) == Some(Build::Complete)
             }
             _ => self.search_status().iter().all(|index| index.build == Build::Complete),
         };
@@ -103,6 +103,9 @@ async fn respond(node: &Rc<Node>, request: SearchRequest) -> SearchResponse {
         let Some((mut start, _held)) = searches.take_upload(id) else { return SearchResponse::Unavailable };
         start.append(&mut search.payload);
         search.payload = start;
+    }
+    if let Err(error) = first_element(&search.payload) {
+        return SearchResponse::Refused(format!("ERR {error}"));
     }
     if !search.may_wait && !node.can_search_at_once(&search) {
         return SearchResponse::Building;

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use quorate_inject::{Bug, inject, is_injected};
-use quorate_keyspace::batch::only_element;
+use quorate_keyspace::batch::first_element;
 use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{Keyspace, Random, ReadOutcome};
 use serde::{Deserialize, Serialize};
@@ -108,9 +108,10 @@ impl Forwarded<'_> {
     }
 
     fn element(&self, payload: &[u8]) -> Option<RecordedReply> {
+        let element = first_element(payload).ok()?;
         let mut logged = None;
         let recorded = RecordedReply::record(self.room, &mut |reply| {
-            logged = self.state.read_element(&only_element(payload), self.now_ms, self.seed, reply);
+            logged = self.state.read_element(&element, self.now_ms, self.seed, reply);
         });
 
         let recorded = recorded.ok()?;

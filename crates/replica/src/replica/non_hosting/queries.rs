@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::batch::only_element;
+use quorate_keyspace::batch::first_element;
 use quorate_keyspace::{
     BlockedOn, CommandError, JobStatus, KeyVersion, Keyspace, LargeValue, Listing, ListingQuery, ReadOutcome,
     RemoteAnswers, RemoteCalls, RemoteRead, Reply, SlotMap, TxnId, Weights, WriteLoss,
@@ -53,9 +53,10 @@ macro_rules! queries {
 }
 
 queries! {
-    /// Whether the only element of a payload would hit a lock.
+    /// Whether the only element of a payload would hit a lock. An unreadable one counts as stopped, so its
+    /// sender times out.
     WouldStop: fn would_stop(state, payload: Bytes) -> bool {
-        state.would_conflict(&only_element(&payload))
+        first_element(&payload).ok().is_none_or(|element| state.would_conflict(&element))
     }
 
     /// Whether any of these transactions has a lock.
