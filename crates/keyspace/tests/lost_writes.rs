@@ -189,6 +189,21 @@ fn simple_writes_stay_recognizable() {
 }
 
 #[test]
+fn a_json_path_that_depends_on_the_cluster_version_is_not_in_the_file() {
+    let shared = r#"JSON.SET j $ {"a":[1,2],"é":1,"q\"":1}"#;
+    for (lost, is_repeated) in [
+        (r#"JSON.SET j $["c:\new"] 1"#, false),
+        (r#"JSON.DEL j $["\u00e9"]"#, false),
+        (r#"JSON.SET j $["q\""] 2"#, true),
+        ("JSON.DEL j $.a[?(@>1)]", true),
+    ] {
+        let mut fork = Fork::of(shared, lost, "");
+        assert_eq!(fork.differences(), [""; 0], "{lost}");
+        assert_eq!(fork.file.iter().all(|line| line[0] != b"RESTORE"), is_repeated, "{lost}");
+    }
+}
+
+#[test]
 fn a_json_write_of_a_changed_document_is_withheld_and_overwrites_only_its_path() {
     let shared = format!(r#"JSON.SET j $ {{"a":[1,2],"n":1,"o":{{}},"long":"{}"}}"#, "x".repeat(9000));
     for (lost, newer, path, expected, overlaps) in [

@@ -188,7 +188,13 @@ impl Keyspace {
             }
             Repeat::Value => changes.iter().for_each(|change| self.put_value(journal, cause, change)),
             Repeat::Rename => self.put_rename(journal, cause, changes),
-            Repeat::Json(write) => changes.iter().for_each(|change| put_json(journal, cause, write, change)),
+            Repeat::Json(write) => {
+                for change in changes {
+                    if !put_json(journal, cause, write, change) {
+                        self.put_value(journal, cause, change);
+                    }
+                }
+            }
             Repeat::Filter(write) => put_filter(journal, cause, write, first),
             Repeat::BloomItems => put_items(journal, cause, first),
             Repeat::Verbatim => {

@@ -32,10 +32,20 @@ impl KeyWriter<'_> {
     }
 }
 
-/// Writes the part of a JSON command that concerns one key.
-pub(super) fn put_json(journal: &mut Journal, cause: &Cause<'_>, write: JsonWrite, change: &KeyChange<'_>) {
+/// Writes the part of a JSON command that concerns one key. Returns false, and writes nothing, if its effect
+/// depends on the rules for paths: the target may have another cluster version.
+pub(super) fn put_json(
+    journal: &mut Journal,
+    cause: &Cause<'_>,
+    write: JsonWrite,
+    change: &KeyChange<'_>,
+) -> bool {
     let line = cause.json.of(write, cause.args, change.key());
+    if !line.is_same_in_both_dialects(change.old_value(), change.new_value()) {
+        return false;
+    }
     change.write_within(journal, |out| out.execute(&cause.name.to_uppercase(), &line.args[2..]));
+    true
 }
 
 /// Writes a command on a filter, under the condition that it causes no false negatives.

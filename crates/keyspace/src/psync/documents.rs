@@ -97,6 +97,21 @@ impl<'a> JsonLine<'a> {
         repeated.is_some_and(|(changes, _)| Some(changes) == self.changes(old))
     }
 
+    /// Whether it turns `old` into `new` in the other dialect too.
+    pub(crate) fn is_same_in_both_dialects(self, old: Option<&Value>, new: Option<&Value>) -> bool {
+        if !self.paths().iter().any(|path| path.contains(&b'\\') || path.contains(&b'?')) {
+            return true;
+        }
+        let other = match self.dialect {
+            Dialect::Version8 => Dialect::Rfc9535,
+            Dialect::Rfc9535 => Dialect::Version8,
+        };
+
+        let mut editor = Editor::new(old.and_then(|old| old.as_json().ok()));
+        repeat(self.write, self.args, other, &mut editor, &mut Steps::default()).is_ok()
+            && editor.into_document().as_ref() == new.and_then(|new| new.as_json().ok())
+    }
+
     /// The JSON texts that a command with the same effect as one of its changes has after the path.
     pub(crate) fn operands(self, change: &Change) -> Vec<Vec<u8>> {
         match change {
