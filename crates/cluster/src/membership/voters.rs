@@ -67,7 +67,8 @@ impl Inner {
 
     /// The next voter replacement, based on this node's view of the members.
     pub(super) fn next_swap(&self, view: &RaftView) -> Option<VoterSwap> {
-        self.prefs().swap(&self.candidates(view), view.leader?)
+        let (prefs, members) = (self.prefs(), self.candidates(view));
+        prefs.swap(&members, view.leader?).or_else(|| prefs.swap_from_witness(&members))
     }
 
     /// The members outside the standby region, with the facts that decide whether they should vote.

@@ -103,6 +103,20 @@ impl PlacementPrefs {
         Some(VoterSwap { from: from.id, to: to.id, why: "a zone has a majority of the voters", urgency: 2 })
     }
 
+    /// Gives the vote of a witness to a spare data node of its zone, such as one that has returned from a
+    /// drain. That adds a copy of the data.
+    pub(crate) fn swap_from_witness(&self, members: &[Candidate]) -> Option<VoterSwap> {
+        if members.iter().any(|m| m.is_voter && m.down_for.is_some()) {
+            return None;
+        }
+        let mut witnesses =
+            members.iter().filter(|m| m.is_voter && m.role == Role::Witness && !m.zone.is_empty());
+        witnesses.find_map(|from| {
+            let to = members.iter().find(|m| self.is_spare(m, Role::Data) && m.zone == from.zone)?;
+            Some(VoterSwap { from: from.id, to: to.id, why: "a data node can vote for the zone", urgency: 2 })
+        })
+    }
+
     fn swap_to_data_node(&self, members: &[Candidate], leader: NodeId) -> Option<VoterSwap> {
         // The number of voters in a member's zone, not counting the one being replaced.
         let voters_in_zone = |of: &Candidate, without: &Candidate| {
@@ -191,6 +205,17 @@ pub(crate) mod tests {
 
         let stable = ["Av Bv Cvw A B", "Av Av Av Cw", "Av Av Bv -w", "Av Av Bvw Cw", "Av Av Bv Cwb"];
         for members in stable.into_iter().chain(["Av Av Bvb Cw", "-v -v -vs -w"]) {
+            assert_eq!(swap(members, &[]), None, "{members}");
+        }
+    }
+
+    #[test]
+    fn a_witness_returns_its_vote_to_a_data_node_of_its_zone() {
+        let swap =
+            |words, drained| prefs(drained).swap_from_witness(&members(words)).map(|it| (it.from, it.to));
+        assert_eq!(swap("Av Bv C A Cvw", &[]), Some((5, 3)));
+        assert_eq!(swap("Av Bv C A Cvw", &[3]), None, "the data node is drained");
+        for members in ["Av Bv A Cvw", "Av Bvb C Cvw", "-v -v - -vw"] {
             assert_eq!(swap(members, &[]), None, "{members}");
         }
     }
