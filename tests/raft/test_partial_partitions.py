@@ -110,9 +110,9 @@ def test_a_login_during_a_partition_does_not_outlast_its_revocation(cluster, pat
 
         with lagging.connect(timeout=60) as later:
             later.call(*login)
-            if login[0] == "AUTH":
+            for write in [["SET", "key", 1], ["CONFIG", "SET", "maxmemory-samples", 7]] if login[0] == "AUTH" else []:
                 with pytest.raises(ErrorReply, match="NOQUORUM"):
-                    later.call("SET", "key", 1)
+                    later.call(*write)
             paths.firewalled = None
             with pytest.raises((OSError, EOFError)):
                 later.receive()
