@@ -186,11 +186,11 @@ def test_a_node_that_does_not_encrypt_is_not_let_in(make_cluster, certificates):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("encrypts", ["yes", "no"])
-def test_an_emptied_node_with_outdated_tls_settings_founds_no_second_cluster(make_cluster, certificates, tmp_path, encrypts):
+@pytest.mark.parametrize(("others_encrypt", "encrypts"), [("yes", "yes"), ("yes", "no"), ("no", "yes")])
+def test_an_emptied_node_with_outdated_tls_settings_founds_no_second_cluster(make_cluster, certificates, tmp_path, others_encrypt, encrypts):
     cluster = make_cluster()
     for _ in range(3):
-        cluster.add(*settings(certificates, 0, tls_cluster="yes")).wait_answers()
+        cluster.add(*settings(certificates, 0, tls_cluster=others_encrypt)).wait_answers()
     cluster.wait_voters(3)
     first = cluster.nodes[0]
     first.kill()

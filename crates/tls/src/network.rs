@@ -249,7 +249,12 @@ async fn accept_handshake(
             let why = "it does not use TLS, and tls-cluster is yes here";
             failures::record(Link::FromNode, &from.to_string(), why);
             prefixed.write_all(&(tls.encode_refusal)(TLS_REQUIRED)).await?;
-            Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
+            // Only a frame of the bus counts as a refused handshake, and not the probe of a load balancer.
+            let is_node = prefixed.first[3] & PLAIN != 0;
+            Err(io::Error::new(
+                if is_node { io::ErrorKind::InvalidData } else { io::ErrorKind::PermissionDenied },
+                why,
+            ))
         }
         _ => Ok(Box::new(prefixed)),
     }
