@@ -120,7 +120,12 @@ pub fn listen_on(socket: TcpSocket, options: ListenOptions) -> io::Result<Box<dy
 }
 
 async fn connect(addr: &str, keepalive: Keepalive) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(&*super::resolver::SYSTEM.resolve(addr).await?).await?;
+    // Connections with keepalive lead to other nodes, and check who answers. An outdated address would be
+    // dangerous for the others, such as that of MIGRATE.
+    let stream = match keepalive.idle > Duration::ZERO {
+        true => TcpStream::connect(&*super::resolver::SYSTEM.resolve(addr).await?).await?,
+        false => TcpStream::connect(addr).await?,
+    };
     set_socket_options(&stream, keepalive)?;
     Ok(stream)
 }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 /// If a lookup takes longer than this, the caller gets the result of the last one that has succeeded.
 const STALE_AFTER: Duration = Duration::from_millis(250);
-/// Clients choose some of the names, as in MIGRATE. The cache is cleared when it has this many.
+/// The cache is cleared when it has this many names.
 const NAMES_MAX: usize = 1024;
 
 type Lookup = fn(&str) -> io::Result<Vec<SocketAddr>>;
