@@ -293,8 +293,12 @@ fn member_without(node: &Node, changesets: &[(RegionId, u64)], except: &[String]
 pub(super) async fn until_members_have_copy(node: &Node, joining: &[String]) -> Result<(), CommandError> {
     let in_copy = |regions: &Regions| {
         // The last parts of a removed region may never become a whole changeset.
-        let last =
-            |region, whole| if regions.is_member(region) { regions.received_of(region).0 } else { whole };
+        let last = |region, whole| match region {
+            // The copy also has the writes of this region's open changeset.
+            _ if region == regions.me() => whole + 1,
+            _ if regions.is_member(region) => regions.received_of(region).0,
+            _ => whole,
+        };
         Vec::from_iter(regions.applied().into_iter().map(|(region, whole)| (region, last(region, whole))))
     };
     let changesets = node.with_regions(in_copy).unwrap_or_default();
@@ -304,7 +308,7 @@ pub(super) async fn until_members_have_copy(node: &Node, joining: &[String]) -> 
         if begun.elapsed() > COPY_CONFIRM_TIMEOUT || obstacle(node, joining).is_some() {
             return Err(CommandError::new(format!(
                 "TRYAGAIN region {name} has not confirmed the new region: repeat JOIN when all regions are \
-                 connected"
+                 connected. Until then the new region stays listed"
             )));
         }
         clock::sleep(POLL_INTERVAL).await;
