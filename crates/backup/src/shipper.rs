@@ -218,8 +218,10 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             if !is_behind {
                 // A node that is cut off has no new entries, like an idle one.
                 if let Err(error) = source.check_contact(&self.saver.clock).await {
-                    self.write_logs()?;
-                    self.write_head()?;
+                    if !matches!(self.find_foreign_head(source).await, Ok(Some(_))) {
+                        self.write_logs()?;
+                        self.write_head()?;
+                    }
                     return Err(error);
                 }
                 // The upload thread unparks this one when it makes progress.
