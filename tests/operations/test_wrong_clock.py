@@ -72,6 +72,20 @@ def test_silent_voters_count_against_a_jump_of_the_time(make_clock_cluster):
     eventually(lambda: log_ahead(leader) > DAY - HOUR, "a bare majority moves the time")
 
 
+def test_a_slow_reader_does_not_stop_the_time_of_a_sole_voter(make_clock_cluster):
+    cluster = make_clock_cluster()
+    (voter,) = cluster.start(1).nodes
+    reader = cluster.add(settings=["role=reader"])
+    reader.wait_answers()
+    reader.restart_with_clock(-DAY)
+    voter.call("SET", "key", 1)
+    voter.restart_with_clock(0)
+    eventually(lambda: f"the clock of node {reader.number} " in warnings(voter), "the voter warns of the reader")
+
+    voter.call("SET", "lock", 1, "PX", 300)
+    eventually(lambda: voter.call("EXISTS", "lock") == 0, "the key expires")
+
+
 def test_a_log_that_is_ahead_is_reported_and_refuses_snapshot_reads(make_clock_cluster):
     (node,) = make_clock_cluster("history-keep=600").start(1).nodes
     boot_once_ahead(node)

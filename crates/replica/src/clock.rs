@@ -111,7 +111,7 @@ impl State {
     /// `others`.
     fn majority_range(&self, voters: &BTreeSet<NodeId>, now: Instant, own: i64) -> Option<(i64, i64)> {
         if voters.len() == 1 {
-            return self.range_with_sole_voter(now);
+            return self.range_with_sole_voter(voters, now, own);
         }
 
         let heard = self.others(now).chain([(self.me, own)]);
@@ -123,17 +123,14 @@ impl State {
         Some((clocks[spare], clocks[majority - 1]))
     }
 
-    /// A sole voter would confirm each step of its own clock, for itself and for its learners. So no other
-    /// clock moves this one ahead. But this one does not pass the log's time unless most of the known clocks
-    /// have.
-    fn range_with_sole_voter(&self, now: Instant) -> Option<(i64, i64)> {
-        let own = extrapolate(self.base, now).cast_signed() - since_boot_ms(now);
-        let mut clocks = Vec::from_iter(self.others(now).map(|(_, clock)| clock).chain([own]));
-        clocks.sort_unstable();
-
-        let reached_by_most = clocks[(clocks.len() - 1) / 2];
-        let is_held_back = reached_by_most < own && self.latest_log_time().is_some();
-        is_held_back.then_some((reached_by_most, own))
+    /// A sole voter follows its own clock, and no other node has a say. A node without any vote treats its
+    /// wall clock and the voter's like those of two voters, so it stays with the log's time if one is wrong.
+    fn range_with_sole_voter(&self, voters: &BTreeSet<NodeId>, now: Instant, own: i64) -> Option<(i64, i64)> {
+        if self.voters.values().flatten().any(|set| set.contains(&self.me)) {
+            return None;
+        }
+        let (_, voter) = self.others(now).find(|(id, _)| voters.contains(id))?;
+        Some((voter.min(own), voter.max(own)))
     }
 
     /// Switches to the time of the majority if this clock is far from it.
@@ -322,17 +319,29 @@ mod tests {
     }
 
     #[test]
-    fn around_a_sole_voter_other_clocks_only_prevent_a_jump() {
-        let with_log = |voter: NodeId, ahead: i64| {
-            let clock = clock_among(&[voter], ahead);
-            at(10, ahead, || clock.record_log_time(LOG, (1_000 * DAY + 10).cast_unsigned()));
-            clock
-        };
-        for wrong in [DAY, -DAY] {
-            assert_eq!(off(&with_log(2, 0), 10, 0, &[(2, wrong)]), 0, "a learner ignores the voter's step");
-            assert_eq!(off(&with_log(1, 0), 10, 0, &[(2, wrong), (3, wrong)]), 0, "the learners are wrong");
+    fn no_other_clock_moves_that_of_a_sole_voter() {
+        // Before the replay, the log's time is 0 or that of a snapshot.
+        for log_ms in [0, 999 * DAY, 1_000 * DAY] {
+            for wrong in [DAY, -DAY] {
+                let clock = clock_among(&[1], 0);
+                clock.set_voters(ShardId(1), 1, vec![BTreeSet::from([2])]);
+                at(10, 0, || clock.record_log_time(LOG, log_ms.cast_unsigned()));
+                assert_eq!(off(&clock, 10, 0, &[(2, wrong)]), 0);
+                assert_eq!(off(&clock, 20, 0, &[(3, wrong)]), 0);
+                assert_eq!(at(20, 0, || clock.skewed_members(1)), BTreeMap::from([(2, wrong), (3, wrong)]));
+            }
         }
-        assert_eq!(off(&with_log(1, DAY), 10, DAY, &[(2, 0), (3, 0)]), 0, "the voter has started wrong");
+    }
+
+    #[test]
+    fn the_learner_of_a_sole_voter_stays_with_the_logs_time() {
+        for (own, voter) in [(0, DAY), (0, -DAY), (DAY, 0), (-DAY, 0)] {
+            let clock = clock_among(&[2], own);
+            at(10, own, || clock.record_log_time(LOG, 0));
+            off(&clock, 10, own, &[(2, voter)]);
+            at(20, own, || clock.record_log_time(LOG, (1_000 * DAY + 20).cast_unsigned()));
+            assert_eq!(off(&clock, 20, own, &[(2, voter), (3, DAY), (4, DAY)]), 0, "{own} {voter}");
+        }
     }
 
     #[test]

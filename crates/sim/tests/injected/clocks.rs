@@ -49,3 +49,24 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::SkewedLeaderClock, |seed| leader_from_another_day(seed, DAY_MS), 1),
     (Bug::SkewedLeaderClock, |seed| leader_from_another_day(seed, -DAY_MS), 1),
 ];
+
+#[test]
+fn a_slow_reader_does_not_stop_the_time_of_a_sole_voter() {
+    let mut lab = Lab::new(0, 2, Settings { learners: 1, readers: 1, ..Settings::default() });
+    let machine = lab.c.machine(2);
+    lab.c.world().step_wall(machine, -DAY_MS);
+    lab.c.restart(2);
+    let line = lab.connect(1);
+    lab.call_unrecorded(line, &[b"SET", b"long", b"1", b"EX", b"3600"]);
+    lab.c.crash(1);
+    lab.run_for(60 * SECOND);
+    lab.c.start(1);
+    lab.run_for(3 * SECOND);
+
+    let line = lab.connect(1);
+    lab.call_unrecorded(line, &[b"SET", b"lock", b"1", b"PX", b"1000"]);
+    lab.run_for(2 * SECOND);
+    assert_eq!(lab.call_unrecorded(line, &[b"EXISTS", b"lock"]).and_then(|n| n.as_int()), Some(0));
+    let left = lab.call_unrecorded(line, &[b"TTL", b"long"]).and_then(|n| n.as_int());
+    assert!(left.is_some_and(|seconds| (3500..3540).contains(&seconds)), "{left:?}");
+}
