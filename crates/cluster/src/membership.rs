@@ -398,6 +398,10 @@ impl ClusterHandler for Inner {
         self.monitor.answer(query)
     }
 
+    fn is_disk_suspect(&self) -> bool {
+        self.health.is_disk_suspect()
+    }
+
     fn would_lead(&self) -> bool {
         self.health.is_serving()
             && !self.health.is_disk_suspect()

@@ -3,7 +3,7 @@
 
 use std::cmp::Reverse;
 
-use quorate_replica::{Admin, Member, NOT_LEADING, NodeId, Outcome, RaftView, Role};
+use quorate_replica::{Admin, Member, NOT_LEADING, NodeId, Outcome, RaftView, Role, VoteReadiness};
 
 use super::{Inner, has_data_in_each_majority};
 use crate::failure_detector::MEMBER_TIMEOUT;
@@ -242,8 +242,8 @@ impl Inner {
         }
     }
 
-    /// The first of the candidates that responds. A transfer pauses the writes until its target leads, and a
-    /// node that has just failed still has the longest log.
+    /// The first of the candidates that responds, and whose disk does not hang. A transfer pauses the writes
+    /// until its target leads, and a node that has just failed still has the longest log.
     async fn first_responding(&self, view: &RaftView, candidates: &[NodeId]) -> Result<NodeId, String> {
         /// A second attempt excuses a node that was busy.
         const ATTEMPTS: usize = 2;
@@ -254,14 +254,18 @@ impl Inner {
             return Ok(best);
         }
 
+        let mut hanging = None;
         for id in candidates.repeat(ATTEMPTS) {
-            if self.consensus().probe(id).await.is_ok() {
-                return Ok(id);
+            match self.consensus().vote_readiness_of(id).await {
+                Some(VoteReadiness::DiskHangs) => hanging = Some(id),
+                Some(_) => return Ok(id),
+                None => {}
             }
         }
-        Err(match candidates {
-            [_] => format!("node {best} does not respond; this node remains the leader if it can"),
-            _ => "no other voter responds".to_owned(),
+        Err(match (hanging, candidates) {
+            (Some(id), _) => format!("the disk of node {id} hangs; this node remains the leader if it can"),
+            (None, [_]) => format!("node {best} does not respond; this node remains the leader if it can"),
+            (None, _) => "no other voter responds".to_owned(),
         })
     }
 

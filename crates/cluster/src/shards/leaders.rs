@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_env::Instant;
 use quorate_keyspace::level::OLDEST;
-use quorate_replica::{Consensus, LeaderFitness, NodeId, RaftView, preferred_leader};
+use quorate_replica::{Consensus, LeaderFitness, NodeId, RaftView, VoteReadiness, preferred_leader};
 use tracing::Instrument;
 
 use crate::membership::{Cluster, has_caught_up};
@@ -92,10 +92,17 @@ impl Cluster {
             |id: &&NodeId| view.is_leader && **id != self.node_id() && stays(id) && !first.is_witness(**id);
         let ask = |id: &NodeId| {
             let (id, view) = (*id, &view);
-            async move { (fitness(shard, view, id).await, id) }
+            async move {
+                let fitness = fitness(shard, view, id).await;
+                // An unwilling voter can be the last resort, unless it cannot store its own vote.
+                let hangs = fitness == Some(LeaderFitness::Unwilling)
+                    && least == LeaderFitness::Unwilling
+                    && shard.vote_readiness_of(id).await == Some(VoteReadiness::DiskHangs);
+                (fitness.filter(|_| !hangs), id)
+            }
         };
         let answers = join_all(view.voters.iter().filter(can_succeed).map(ask)).await;
-        if self.health().disk_hangs() && !can_elect_alone(shard, &view, &answers) {
+        if self.health().disk_hangs() && !can_elect_without(shard, &view, self.node_id()).await {
             return;
         }
 
@@ -109,25 +116,22 @@ impl Cluster {
     }
 }
 
-/// Whether the other voters can elect a leader without this node. `answers` are those of the possible
-/// successors. One that is unwilling may have a hanging disk too.
-fn can_elect_alone(shard: &Consensus, view: &RaftView, answers: &[(Option<LeaderFitness>, NodeId)]) -> bool {
-    let willing = answers.iter().filter(|(fitness, _)| *fitness > Some(LeaderFitness::Unwilling)).count();
-    let is_live_witness = |id: &&NodeId| {
-        view.is_witness(**id)
-            && Some(**id) != view.leader
-            && shard.has_heard(**id, crate::failure_detector::MEMBER_TIMEOUT)
-    };
-    2 * (willing + view.voters.iter().filter(is_live_witness).count()) > view.voters.len()
+/// Whether the other voters can elect a leader, and commit, without the node `me`.
+async fn can_elect_without(shard: &Consensus, view: &RaftView, me: NodeId) -> bool {
+    let others = view.voters.iter().filter(|id| **id != me && is_following(shard, view, **id));
+    let answers = join_all(others.map(|id| shard.vote_readiness_of(*id))).await;
+    let ready = answers.into_iter().filter(|answer| *answer == Some(VoteReadiness::Ready)).count();
+    2 * ready > view.voters.len()
+}
+
+/// Whether a voter is reachable and has nearly the whole log.
+fn is_following(shard: &Consensus, view: &RaftView, id: NodeId) -> bool {
+    has_caught_up(view, id) && shard.has_heard(id, crate::failure_detector::MEMBER_TIMEOUT)
 }
 
 /// A voter's fitness to lead, or `None` if it is lagging or unreachable.
 async fn fitness(shard: &Consensus, view: &RaftView, id: NodeId) -> Option<LeaderFitness> {
-    if has_caught_up(view, id) && shard.has_heard(id, crate::failure_detector::MEMBER_TIMEOUT) {
-        shard.fitness_of(id).await
-    } else {
-        None
-    }
+    if is_following(shard, view, id) { shard.fitness_of(id).await } else { None }
 }
 
 /// Transfers leadership, and returns whether this node no longer leads the shard.

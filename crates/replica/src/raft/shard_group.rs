@@ -7,7 +7,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::{clock, timeout};
 
 use super::consensus::Consensus;
-use crate::transport::messages::{Request, Response};
+use crate::transport::messages::{Request, Response, VoteReadiness};
 use crate::types::NodeId;
 
 /// Timeout of a request to a member, and of waiting for this node to catch up.
@@ -15,11 +15,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A node is far from a majority if its round trip to one exceeds twice this node's by this margin.
 const FAR_MARGIN: Duration = Duration::from_millis(20);
+/// The cluster version whose binaries answer [`Request::VoteReadiness`].
+const READINESS_SINCE_LEVEL: u16 = 9;
 
 /// How suitable another voter is to replace this node as leader. Ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaderFitness {
-    /// It is starting, stopping, low on space or recovering, or it cannot reach a majority.
+    /// It is starting, stopping, drained, low on space or recovering, its disk may hang, or it cannot reach
+    /// a majority.
     Unwilling,
     /// Every write would take much longer.
     Far,
@@ -94,5 +97,21 @@ impl Consensus {
             Some(theirs) if theirs > own * 2 + FAR_MARGIN => LeaderFitness::Far,
             Some(_) => LeaderFitness::Fit,
         })
+    }
+
+    /// Asks a voter whether it could vote. Returns `None` if it does not respond.
+    pub async fn vote_readiness_of(&self, id: NodeId) -> Option<VoteReadiness> {
+        let limit = self.request_timeout(id, REQUEST_TIMEOUT);
+        // An older binary closes the connection after a request that it does not know (R86), and does not
+        // watch its disk.
+        let is_known = self.identity.max_level_of(id) >= READINESS_SINCE_LEVEL;
+        let request = if is_known { Request::VoteReadiness } else { Request::LogStatus };
+
+        match self.call(id, request, limit).await.ok()? {
+            Response::VoteReadiness(readiness) => Some(readiness),
+            Response::LogStatus(status) if status.doubts.is_trusted() => Some(VoteReadiness::Ready),
+            Response::LogStatus(_) => Some(VoteReadiness::Recovering),
+            _ => None,
+        }
     }
 }

@@ -415,6 +415,7 @@ impl Peers {
                 | Request::PreVote(_)
                 | Request::Campaign { is_pre_vote: true, .. }
                 | Request::Probe
+                | Request::VoteReadiness
         );
         let Some(group) = self.identity().shard_prefix() else {
             let call = control.call(encode(&request), None, term, is_prompt);

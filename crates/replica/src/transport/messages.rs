@@ -146,6 +146,8 @@ pub(crate) enum Request {
     Position(u64),
     /// The last entry of each shard that is in the backup location. From cluster version 9 on.
     Shipped(Vec<Option<u64>>),
+    /// Asks whether the node could vote in an election. Only for binaries that support cluster version 9.
+    VoteReadiness,
 }
 
 impl Request {
@@ -426,6 +428,18 @@ pub(crate) enum Response {
     Search(SearchResponse),
     DiskSpaceAndSegment(Option<DiskSpace>, u64),
     Position(PositionReport),
+    VoteReadiness(VoteReadiness),
+}
+
+/// Whether a voter could vote now. One that would not lead, such as a drained one, usually can.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VoteReadiness {
+    /// It could vote.
+    Ready,
+    /// Its log may lack entries.
+    Recovering,
+    /// An fsync of its log is late, and a vote needs one.
+    DiskHangs,
 }
 
 /// What a replica has at a committed index.

@@ -81,6 +81,52 @@ fn a_leader_with_a_stalled_disk_stays_while_another_voter_is_down() {
     assert!(lab.write(line, "after"));
 }
 
+fn stall_fsyncs(lab: &mut Lab, node: usize) {
+    let machine = lab.c.machine(node);
+    let profile = DiskProfile { sync: 600 * SECOND..=600 * SECOND, ..DiskProfile::default() };
+    lab.c.world().disk(machine).set_profile(profile);
+}
+
+/// A drained voter would not lead, but it votes, unless its disk hangs too.
+#[test]
+fn a_leader_with_a_stalled_disk_counts_the_vote_of_a_drained_voter() {
+    for drained_hangs in [false, true] {
+        let mut lab = Lab::new(0, 3, Settings::default().with("appendfsync", "everysec"));
+        let [leader, other, drained] = lab.roles()[..] else { unreachable!("three nodes") };
+        let line = lab.connect(other);
+        lab.call_unrecorded(line, &[b"QUORATE", b"NODE", b"DRAIN", drained.to_string().as_bytes()]);
+        lab.run_for(5 * SECOND);
+        assert!(lab.c.not_ready(drained).is_some_and(|why| why.contains("drained")));
+
+        stall_fsyncs(&mut lab, leader);
+        if drained_hangs {
+            stall_fsyncs(&mut lab, drained);
+        }
+        assert!(lab.write(line, "before"));
+        lab.run_for(15 * SECOND);
+        assert_eq!(lab.c.leader(), Some(if drained_hangs { leader } else { other }));
+        assert!(lab.write(line, "after"));
+    }
+}
+
+#[test]
+fn a_failover_avoids_a_voter_with_a_stalled_disk() {
+    let mut lab = Lab::new(0, 3, Settings::default().with("appendfsync", "everysec"));
+    let [leader, a, b] = lab.roles()[..] else { unreachable!("three nodes") };
+    // Of two equal logs, the higher ID is the first choice.
+    let (healthy, stalled) = (a.min(b), a.max(b));
+    lab.run_for(5 * SECOND);
+    stall_fsyncs(&mut lab, stalled);
+    let line = lab.connect(leader);
+    assert!(lab.write(line, "before"));
+    lab.run_for(10 * SECOND);
+
+    let refusal = lab.call_unrecorded(line, &[b"QUORATE", b"FAILOVER", stalled.to_string().as_bytes()]);
+    assert!(format!("{refusal:?}").contains("hangs"), "{refusal:?}");
+    let reply = lab.call_unrecorded(line, &[b"QUORATE", b"FAILOVER"]);
+    assert_eq!(lab.c.leader(), Some(healthy), "{reply:?}");
+}
+
 /// Every disk needs two seconds for one value. The leader keeps its term, and serves reads meanwhile.
 fn large_write(seed: u64, settings: Settings) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, settings);

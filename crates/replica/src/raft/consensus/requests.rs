@@ -76,6 +76,8 @@ pub trait ClusterHandler: Send + Sync {
     fn region(&self, request: RegionRequest) -> BoxFuture<'_, RegionResponse>;
     /// Whether this node is willing to take over the leadership of a shard other than shard 0.
     fn would_lead(&self) -> bool;
+    /// Whether an fsync of this node's log is so late that the disk may hang.
+    fn is_disk_suspect(&self) -> bool;
     /// Samples of the keys that this node's clients used recently.
     fn hot_key_samples(&self) -> Vec<crate::transport::messages::HotKeySample>;
     /// Answers a query from the console of another node.

@@ -23,7 +23,7 @@ use crate::raft::recovering_voter::log_status;
 use crate::runtime::adaptive_timeouts;
 use crate::transport::frame::{MessageReader, MessageWriter};
 use crate::transport::history::exchanges_reports;
-use crate::transport::messages::{Probe, ReadIndex, Request, Response};
+use crate::transport::messages::{Probe, ReadIndex, Request, Response, VoteReadiness};
 use crate::transport::regions::RegionRequest;
 use crate::types::TypeConfig;
 
@@ -253,6 +253,13 @@ impl RpcServer {
                 let round_trip = self.leadership.round_trip().filter(|_| is_willing);
                 Response::WouldLead(round_trip.map(|time| time.as_millis() as u64))
             }
+            Request::VoteReadiness => Response::VoteReadiness(if self.handler.is_disk_suspect() {
+                VoteReadiness::DiskHangs
+            } else if self.trust.is_trusted() {
+                VoteReadiness::Ready
+            } else {
+                VoteReadiness::Recovering
+            }),
 
             // Requests for the layers above the replica.
             Request::Join(join) => {
