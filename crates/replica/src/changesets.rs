@@ -236,6 +236,10 @@ impl Changesets {
     /// removes the segment and returns the copy.
     fn collect_copy(&self, state: &mut State, group: u64, start: Start, next: Changeset) -> Vec<Changeset> {
         let segment = state.segments.get_mut(&start).expect("the caller has found it");
+        // A fetch skips only changesets that are no longer retained, so the earlier ones are obsolete too.
+        if segment.fetched.last().is_some_and(|last| last.number() + 1 < next.number()) {
+            segment.fetched.clear();
+        }
         if segment.fetched.last().is_none_or(|last| last.number() + 1 == next.number()) {
             segment.fetched.push(next);
         }
@@ -455,5 +459,45 @@ impl Changesets {
                 / (segment.last + 1 - start.1)
         };
         self.state.borrow().segments.range((region, 0)..=(region, u64::MAX)).map(share).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+
+    use quorate_env::real::RealDisk;
+
+    use super::*;
+
+    /// Empty changesets of region 1. The fields of the header after the number are zero.
+    fn changesets(numbers: RangeInclusive<u8>) -> Vec<Changeset> {
+        let encode = |number| {
+            let header = [1, number, 0, 0, 0, 0, 0, 0, 0, 0];
+            let mut bytes = [&NEWEST.to_le_bytes()[..], &[header.len() as u8], &header].concat();
+            bytes.extend(xxhash_rust::xxh3::xxh3_64(&bytes).to_le_bytes());
+            Changeset::decode(&bytes, NEWEST).unwrap()
+        };
+        numbers.map(encode).collect()
+    }
+
+    #[test]
+    fn the_copy_of_an_unreadable_segment_continues_after_the_floor_has_passed_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Changesets::open(Arc::new(RealDisk::new().unwrap()), dir.path(), &Keyspace::new(1));
+        let unreadable =
+            Segment { last: 20, written: Some(Arc::default()), is_unreadable: true, ..Segment::default() };
+        store.state.borrow_mut().group = Some(1);
+        store.state.borrow_mut().segments.insert((1, 1), unreadable);
+
+        store.insert(changesets(5..=7));
+        assert_eq!([4, 9].map(|floor| store.first_missing(1, floor)), [8, 10]);
+        store.insert(changesets(10..=12));
+        assert_eq!(store.first_missing(1, 9), 13);
+        store.insert(changesets(11..=20));
+        assert_eq!(
+            Vec::from_iter(store.read(1, 10, usize::MAX).iter().map(Changeset::number)),
+            Vec::from_iter(10..=20)
+        );
     }
 }

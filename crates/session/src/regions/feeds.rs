@@ -387,6 +387,10 @@ pub(super) async fn fill_gaps(node: &Node) {
             {
                 changesets.retain(|changeset| changeset.number() <= last);
                 node.changesets.insert(changesets);
+                // Only a pull that fails pauses by itself.
+                if node.changesets.first_missing(region, first - 1) == first {
+                    clock::sleep(CHECK_INTERVAL).await;
+                }
             }
         }
     }
