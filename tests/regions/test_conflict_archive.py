@@ -74,6 +74,23 @@ def test_conflicts_outlast_the_log(pair, bug):
     assert (ids(east, "FROM", 1, "COUNT", 10_000) == list(range(1, KEYS + 1))) == (bug is None)
 
 
+def test_a_failed_write_fails_the_snapshot_and_is_repeated(pair):
+    east, _ = pair
+    everything = list(range(1, KEYS + 1))
+    directory = east.folder / "conflicts"
+    eventually(lambda: list(directory.glob("*[0-9]")) and not list(directory.glob("*.tmp")), "the full files are written")
+    away = directory.rename(east.folder.with_suffix(".conflicts"))
+    directory.touch()
+    refused(east, "no snapshot could be written", "SAVE")
+    assert ids(east, "FROM", KEYS - 5) == everything[-6:]
+
+    directory.unlink()
+    away.rename(directory)
+    east.call("SAVE", timeout=60)
+    restart(east)
+    assert ids(east, "FROM", 1, "COUNT", 10_000) == everything
+
+
 def test_a_damaged_file_costs_only_its_own_conflicts(pair):
     east, _ = pair
     east.call("SAVE", timeout=60)

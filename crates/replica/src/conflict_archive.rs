@@ -4,6 +4,8 @@
 //! Like the changesets, they are a result of apply and no part of a snapshot. A segment is written when it is
 //! full, and before a snapshot lets the log be purged. After a restart, the replay of the log produces the
 //! later ones again. A node that installs a snapshot lacks those of the entries that it has skipped.
+//! A segment stays in memory until its file is durable. If the write fails, so does the snapshot, and the
+//! next one repeats it.
 //!
 //! A file is named `GROUP-FIRST-LAST`, with its IDs. It has the records of
 //! [`Keyspace::take_evicted_conflicts`], and their CRC-32C.
@@ -13,11 +15,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use quorate_env::{Disk, Op, Queue};
-use quorate_inject::{Bug, is_injected};
+use quorate_inject::inject;
 use quorate_keyspace::Keyspace;
 use tokio::sync::oneshot;
 
@@ -41,15 +43,44 @@ pub struct ArchivedConflicts {
     pub records: Bytes,
 }
 
+/// A segment whose file is not known to be durable.
+struct Unsaved {
+    contents: Bytes,
+    /// The result of the last write that has finished. A repetition that is still in the queue leaves a
+    /// failure in place.
+    written: Arc<Mutex<Option<io::Result<()>>>>,
+}
+
+impl Unsaved {
+    fn is_durable(&self) -> bool {
+        matches!(*self.written.lock().expect("not poisoned"), Some(Ok(())))
+    }
+
+    fn failure(&self) -> Option<io::Error> {
+        let written = self.written.lock().expect("not poisoned");
+        let error = written.as_ref()?.as_ref().err()?;
+        Some(io::Error::new(error.kind(), error.to_string()))
+    }
+}
+
 #[derive(Default)]
 struct State {
     /// The last ID and the size of each file, by its first ID.
     files: BTreeMap<u64, (u64, u64)>,
+    /// Those of `files` that are still in memory.
+    unsaved: BTreeMap<u64, Unsaved>,
     /// The first ID, the last ID and the records of the segment that is not written yet.
     open: Option<(u64, u64, Vec<u8>)>,
     /// The last ID that [`ConflictArchive::trim`] has removed.
     trimmed: u64,
     has_directory: bool,
+}
+
+impl State {
+    /// Frees the memory of the segments that are durable or removed.
+    fn release_memory(&mut self) {
+        self.unsaved.retain(|first, segment| self.files.contains_key(first) && !segment.is_durable());
+    }
 }
 
 /// The archive of one node. Clones share it.
@@ -83,15 +114,17 @@ impl ConflictArchive {
             return;
         }
         let mut state = State::default();
-        for name in self.disk.list(&self.dir).unwrap_or_default() {
+        // The files stay, and the next start finds them again.
+        let warn =
+            |error: &io::Error| tracing::warn!(%error, "this node's archive of conflicts is incomplete");
+        for name in self.disk.list(&self.dir).inspect_err(warn).unwrap_or_default() {
             let (path, ids) =
                 (self.dir.join(&name), Vec::from_iter(name.split('-').skip(1).flat_map(str::parse)));
             match (&ids[..], self.disk.len(&path)) {
                 (&[first, last], Ok(Some(bytes))) if path == self.path(first, last) => {
                     _ = state.files.insert(first, (last, bytes))
                 }
-                // The file may be intact, and the next start finds it again.
-                (_, Err(error)) => tracing::warn!(%error, "this node's archive of conflicts is incomplete"),
+                (_, Err(error)) => warn(&error),
                 _ => self.submit(vec![Op::Remove { path }]),
             }
         }
@@ -131,6 +164,7 @@ impl ConflictArchive {
                 self.write(state);
                 // They come from entries that are being replayed, or that a recovery has dropped.
                 self.remove(state.files.split_off(&id));
+                state.release_memory();
             }
             let (_, last, records) = state.open.get_or_insert((id, id, Vec::new()));
             *last = id;
@@ -140,20 +174,53 @@ impl ConflictArchive {
 
     fn write(&self, state: &mut State) {
         let Some((first, last, mut records)) = state.open.take() else { return };
-        // A failure shows when the file is created.
-        state.has_directory = state.has_directory || self.disk.create_dir(&self.dir).is_ok();
         records.extend(crc32c::crc32c(&records).to_le_bytes());
         state.files.insert(first, (last, records.len() as u64));
-        self.submit(write_atomically(self.path(first, last), records.into()));
+        state.unsaved.insert(first, Unsaved { contents: records.into(), written: Arc::default() });
+        self.save(state, first);
     }
 
-    /// Call it when a snapshot begins. The snapshot uses the same queue, so it becomes durable later.
+    /// Starts to write the file of an unsaved segment.
+    fn save(&self, state: &mut State, first: u64) {
+        // A failure shows when the file is created.
+        state.has_directory = state.has_directory || self.disk.create_dir(&self.dir).is_ok();
+
+        let (last, _) = state.files[&first];
+        let segment = &state.unsaved[&first];
+        let written = segment.written.clone();
+        let record = move |result: io::Result<()>| {
+            let warn = |error: &io::Error| tracing::warn!(%error, "conflicts could not be written");
+            *written.lock().expect("not poisoned") = Some(result.inspect_err(warn));
+        };
+        let ops = write_atomically(self.path(first, last), segment.contents.clone());
+        self.disk.submit(Queue::Snapshot, ops, Box::new(record));
+    }
+
+    /// Starts to write all conflicts, and repeats the writes that have failed. Call it when a snapshot
+    /// begins.
     pub(crate) fn flush(&self) {
-        if let Some(state) =
-            self.state.borrow_mut().as_mut().filter(|_| !is_injected(Bug::ConflictsNotFlushed))
-        {
-            self.write(state);
+        inject!(ConflictsNotFlushed => return);
+        let Some(state) = &mut *self.state.borrow_mut() else { return };
+        state.release_memory();
+
+        let failed = state.unsaved.iter().filter(|(_, segment)| segment.failure().is_some());
+        let failed = Vec::from_iter(failed.map(|(first, _)| *first));
+        // The directory may have been deleted.
+        state.has_directory &= failed.is_empty();
+        failed.into_iter().for_each(|first| self.save(state, first));
+        self.write(state);
+    }
+
+    /// Waits until the conflicts of the last [`Self::flush`] are durable.
+    pub(crate) async fn flushed(&self) -> io::Result<()> {
+        if self.state.borrow().as_ref().is_none_or(|state| state.unsaved.is_empty()) {
+            return Ok(());
         }
+        durable(|done| self.disk.submit(Queue::Snapshot, Vec::new(), done)).await?;
+
+        let Some(state) = &mut *self.state.borrow_mut() else { return Ok(()) };
+        state.release_memory();
+        state.unsaved.values().find_map(Unsaved::failure).map_or(Ok(()), Err)
     }
 
     /// Removes some of the oldest conflicts if all take more than `bytes_max`.
@@ -168,6 +235,7 @@ impl ConflictArchive {
         if let Some((_, last, _)) = state.open.take_if(|_| bytes_max == 0) {
             state.trimmed = last;
         }
+        state.release_memory();
     }
 
     /// The last ID that [`Self::trim`] has removed since the node has started.
@@ -187,7 +255,7 @@ impl ConflictArchive {
 
     /// The segment that has an ID. `None` if this node lacks it, or its file is damaged.
     pub async fn read(&self, id: u64) -> Option<ArchivedConflicts> {
-        let (first, (last, bytes)) = match self.state.borrow().as_ref()? {
+        let (first, (last, bytes), in_memory) = match self.state.borrow().as_ref()? {
             State { open: Some((first, last, records)), .. } if (*first..=*last).contains(&id) => {
                 return Some(ArchivedConflicts {
                     first: *first,
@@ -195,14 +263,17 @@ impl ConflictArchive {
                     records: records.clone().into(),
                 });
             }
-            State { files, .. } => {
+            State { files, unsaved, .. } => {
                 let (first, file) = files.range(..=id).next_back().filter(|(_, (last, _))| id <= *last)?;
-                (*first, *file)
+                (*first, *file, unsaved.get(first).map(|segment| segment.contents.clone()))
             }
         };
         let path = self.path(first, last);
         let warn = |error: &io::Error| tracing::warn!(%error, "{} cannot be read", path.display());
-        let records = self.read_file(&path, bytes).await.inspect_err(warn).ok()?;
+        let records = match in_memory {
+            Some(contents) => contents.slice(..contents.len() - size_of::<u32>()),
+            None => self.read_file(&path, bytes).await.inspect_err(warn).ok()?,
+        };
         Some(ArchivedConflicts {
             first,
             last: self.next_after(id).map_or(last, |next| last.min(next - 1)),
@@ -211,8 +282,6 @@ impl ConflictArchive {
     }
 
     async fn read_file(&self, path: &Path, len: u64) -> io::Result<Bytes> {
-        // The file may still be in the queue.
-        durable(|done| self.disk.submit(Queue::Snapshot, Vec::new(), done)).await?;
         let (sender, receiver) = oneshot::channel();
         self.disk.read_uncached(path, 0, len as usize, Box::new(|bytes| _ = sender.send(bytes)));
         let bytes = receiver.await.map_err(io::Error::other)??;

@@ -137,9 +137,11 @@ impl Replica {
     async fn finish_snapshot(self, building: SnapshotInProgress) {
         let SnapshotInProgress { meta, began, version, saved_work, log_bytes, writer, acks, .. } = building;
 
-        // A restart does not apply the entries of a snapshot again, so their changesets must be durable
-        // first.
-        let written = match self.shared.changesets.flushed().await {
+        // A restart does not apply the entries of a snapshot again, so their changesets and conflicts must be
+        // durable first.
+        let flushed =
+            self.shared.changesets.flushed().await.and(self.shared.conflict_archive.flushed().await);
+        let written = match flushed {
             Ok(()) => writer.finish_chunks().await,
             Err(error) => {
                 drop(writer);
