@@ -114,6 +114,18 @@ def test_a_read_error_in_recover_drops_nothing(make_cluster):
     eventually(lambda: node.call("DBSIZE") == KEYS, "the node has all keys")
 
 
+def test_an_unreadable_promise_fails_the_start_until_it_is_deleted(make_cluster):
+    (node,) = make_cluster(["election-timeout-max=1000"]).start(1).nodes
+    node.terminate()
+    promise = node.folder / "lease-promise"
+    DiskFault(node).fail_reads(promise)
+    assert_fails(node.launch(), "delete the file")
+
+    promise.unlink()
+    node.restart()
+    eventually(lambda: node.call("SET", "key", 1), "the node serves")
+
+
 def test_unreadable_warnings_of_losses_fail_the_start(make_cluster):
     (node,) = make_cluster().start(1).nodes
     node.terminate()

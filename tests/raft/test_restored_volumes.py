@@ -6,6 +6,7 @@ import shutil
 import pytest
 from support.backups import run
 from support.cluster import eventually
+from support.disk_faults import DiskFault
 from support.injection import require_bug
 from support.shards import groups
 from support.volumes import revert, start, write
@@ -121,6 +122,23 @@ def test_a_restored_host_is_reported_by_a_node_that_has_restarted_too(spread, bu
     # The file keeps its entry until that is checked.
     wait_until_stored()
     assert warns(first, "has lost acknowledged writes") == (bug is None)
+
+
+@pytest.mark.extended
+def test_a_failed_read_of_the_seen_entry_only_delays_the_report(spread):
+    first, second = spread
+    (seen,) = first.folder.rglob(".seen")
+    before = seen.read_bytes()
+    eventually(lambda: first.call("DEL", *range(20)) == 0 and seen.read_bytes() != before, "the node has stored a later entry")
+    first.kill()
+    revert(second)
+
+    fault = DiskFault(first)
+    fault.fail_reads(seen)
+    start(first, second)
+    first.call("DEL", *range(20))
+    fault.heal()
+    eventually(lambda: warns(first, "has lost acknowledged writes"), "the node reports the loss")
 
 
 @pytest.mark.parametrize("case", ["small", "large", "damaged"])

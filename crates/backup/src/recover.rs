@@ -55,7 +55,7 @@ pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
 
     location::lock_directory(&env, &command.data_dir)?;
     let found = unsafe_recovery::inspect(&env, &command.data_dir)?;
-    if let Some(copies) = spread::if_incomplete(&env, &command.data_dir) {
+    if let Some(copies) = spread::if_incomplete(&env, &command.data_dir)? {
         return spread::run(&env, command, copies);
     }
     if command.deletions {

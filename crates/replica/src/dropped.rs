@@ -9,6 +9,7 @@
 //! | `identity` | the copy is complete. Written last |
 //! | `moving` | the files are being moved here, and the node has no log of its own yet |
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use quorate_env::{Env, Op};
 use quorate_inject::{Bug, is_injected};
 use tokio::sync::oneshot;
 
+use crate::durable::read_if_present;
 use crate::identity::Identity;
 use crate::snapshot::READ_BYTES;
 
@@ -36,11 +38,21 @@ pub fn lost_write_files(env: &Env, dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The complete copies in a data directory, oldest first.
+/// The complete copies in a data directory, oldest first, for messages. A copy that cannot be examined is
+/// listed too.
 #[must_use]
 pub fn copies(env: &Env, dir: &Path) -> Vec<PathBuf> {
-    let all = DroppedData::all(env, dir).unwrap_or_default().into_iter();
-    all.filter(|copy| copy.is_complete().unwrap_or(false)).map(|copy| copy.path()).collect()
+    let all = numbers(env, dir).unwrap_or_default().into_iter().map(|number| path_of(dir, number));
+    all.filter(|copy| !matches!(env.disk.len(&Identity::path(copy)), Ok(None))).collect()
+}
+
+/// The numbers of all copies in a data directory, in ascending order.
+fn numbers(env: &Env, dir: &Path) -> io::Result<BTreeSet<u64>> {
+    Ok(env.disk.list(dir)?.iter().filter_map(|name| name.strip_prefix(DIR_PREFIX)?.parse().ok()).collect())
+}
+
+fn path_of(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{DIR_PREFIX}{number}"))
 }
 
 /// The name for another copy in a data directory that has these names.
@@ -83,15 +95,10 @@ pub(crate) struct DroppedData<'a> {
 }
 
 impl<'a> DroppedData<'a> {
-    fn all(env: &'a Env, dir: &'a Path) -> io::Result<Vec<Self>> {
-        let open = |name: &String| {
-            let number = name.strip_prefix(DIR_PREFIX)?.parse().ok()?;
-            let origin = env.disk.read(&dir.join(name).join(ORIGIN), 0, 4096).unwrap_or_default();
-            Some(Self { env, dir, number, origin })
-        };
-        let mut all = Vec::from_iter(env.disk.list(dir)?.iter().filter_map(open));
-        all.sort_by_key(|copy| copy.number);
-        Ok(all)
+    fn open(env: &'a Env, dir: &'a Path, number: u64) -> io::Result<Self> {
+        let path = path_of(dir, number).join(ORIGIN);
+        let origin = read_if_present(&*env.disk, &path, 4096, "delete the file")?.unwrap_or_default();
+        Ok(Self { env, dir, number, origin })
     }
 
     /// The copy that an earlier attempt of this operation has begun, or a new one with at least this number.
@@ -103,19 +110,28 @@ impl<'a> DroppedData<'a> {
         };
         names.retain(|name| !(name.starts_with(DIR_PREFIX) && is_unused(name)));
         let (origin, number) = (Bytes::from(origin + "\n"), number.max(next_number(&names)));
-        let begun = Self::all(env, dir)?.into_iter().find(|copy| copy.origin == origin);
-        Ok(begun.unwrap_or(Self { env, dir, number, origin }))
+        for earlier in numbers(env, dir)? {
+            let begun = Self::open(env, dir, earlier)?;
+            if begun.origin == origin {
+                return Ok(begun);
+            }
+        }
+        Ok(Self { env, dir, number, origin })
     }
 
     /// The copy whose [`Self::move_files`] was not followed by [`Self::end_move`].
     pub(crate) fn being_moved(env: &'a Env, dir: &'a Path) -> io::Result<Option<Self>> {
-        Ok(Self::all(env, dir)?
-            .into_iter()
-            .find(|copy| matches!(env.disk.len(&copy.path().join(MOVING)), Ok(Some(_)))))
+        for number in numbers(env, dir)? {
+            // A marker that is overlooked would stay, and make a later rewind delete the log.
+            if env.disk.len(&path_of(dir, number).join(MOVING))?.is_some() {
+                return Self::open(env, dir, number).map(Some);
+            }
+        }
+        Ok(None)
     }
 
     pub(crate) fn path(&self) -> PathBuf {
-        self.dir.join(format!("{DIR_PREFIX}{}", self.number))
+        path_of(self.dir, self.number)
     }
 
     pub(crate) fn lost_writes_path(&self, is_complete: bool) -> PathBuf {

@@ -8,6 +8,21 @@ use bytes::Bytes;
 use quorate_env::{Disk, Op};
 use tokio::sync::oneshot;
 
+/// Reads the start of a small file. `None` only if the file does not exist. Any other error ends with
+/// `remedy`, which tells the operator what to do if it persists. Blocks.
+pub(crate) fn read_if_present(
+    disk: &dyn Disk,
+    path: &Path,
+    bytes_max: usize,
+    remedy: &str,
+) -> io::Result<Option<Bytes>> {
+    match disk.read(path, 0, bytes_max) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io::Error::new(error.kind(), format!("{error}. If the error persists, {remedy}"))),
+    }
+}
+
 /// Writes a whole file, under the rule of [`quorate_env::replace`]. A crash can leave a file with the
 /// extension `tmp` instead. Blocks.
 pub(crate) fn replace_file(disk: &dyn Disk, path: &Path, bytes: &Bytes) -> io::Result<()> {

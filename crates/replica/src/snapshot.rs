@@ -166,9 +166,9 @@ impl SnapshotStore {
     }
 
     /// The last index of the newest snapshot according to its name, or 0.
-    pub(crate) fn newest_index(&self) -> u64 {
-        let names = self.env.disk.list(&self.dir).unwrap_or_default();
-        names.iter().rev().find_map(|name| Self::last_entry_of(name)).map_or(0, |(index, _)| index)
+    pub(crate) fn newest_index(&self) -> io::Result<u64> {
+        let names = self.env.disk.list(&self.dir)?;
+        Ok(names.iter().rev().find_map(|name| Self::last_entry_of(name)).map_or(0, |(index, _)| index))
     }
 
     /// The index and term of the last entry in the snapshot with this file name.
@@ -272,7 +272,7 @@ impl SnapshotStore {
         names.truncate(names.len().saturating_sub(count));
 
         // A takeover would rewind this node to that snapshot.
-        let base = self.backlog_base();
+        let Ok(base) = self.backlog_base() else { return };
         if base.is_some() {
             names.retain(|name| Self::last_entry_of(name).map(|(index, _)| index) != base);
         }
@@ -307,23 +307,23 @@ impl SnapshotStore {
     pub(crate) fn backlog_floor(&self) -> u64 {
         match self.standby_index.load(Ordering::Relaxed) {
             u64::MAX => u64::MAX,
-            standby => self.backlog_base().filter(|base| *base <= standby).unwrap_or(0),
+            standby => self.backlog_base().ok().flatten().filter(|base| *base <= standby).unwrap_or(0),
         }
     }
 
     /// The index of the snapshot to which a takeover would rewind this node: the newest that the standby
     /// region has reached, or else the oldest that the log continues.
-    fn backlog_base(&self) -> Option<u64> {
+    fn backlog_base(&self) -> io::Result<Option<u64>> {
         let standby = self.standby_index.load(Ordering::Relaxed);
         if standby == u64::MAX {
-            return None;
+            return Ok(None);
         }
 
-        let names = self.env.disk.list(&self.dir).ok()?;
+        let names = self.env.disk.list(&self.dir)?;
         let purged = self.log.state(ShardId(0)).purged;
         let usable = names.iter().filter_map(|name| Self::last_entry_of(name)).map(|(index, _)| index);
         let usable = usable.filter(|index| purged.is_none_or(|(purged, _)| *index >= purged));
-        usable.clone().rfind(|index| *index <= standby).or(usable.min())
+        Ok(usable.clone().rfind(|index| *index <= standby).or(usable.min()))
     }
 
     /// Protects a snapshot from deletion.

@@ -26,6 +26,8 @@ pub(crate) struct DiskState {
     queues: [QueueState; 3],
     profile: DiskProfile,
     faults: Vec<Fault>,
+    /// The end of the paths whose reads fail, and how many more of those reads succeed.
+    read_fault: Option<(String, u32)>,
     rng: Rng,
     /// The process generation that owns the queues.
     generation: u64,
@@ -66,6 +68,7 @@ impl DiskState {
             queues: Default::default(),
             profile,
             faults: Vec::new(),
+            read_fault: None,
             boot_id: rng.u64(..),
             rng,
             generation: 0,
@@ -194,6 +197,16 @@ impl DiskState {
         result.map_err(|error| with_context(&format!("{kind:?}"), path_of(op), &error))
     }
 
+    fn check_readable(&mut self, path: &Path) -> io::Result<()> {
+        let fault = self.read_fault.as_mut().filter(|(suffix, _)| path.to_string_lossy().ends_with(suffix));
+        match fault {
+            Some((_, 0)) => return Err(with_context("read", path, &io::Error::from_raw_os_error(EIO))),
+            Some((_, skip)) => *skip -= 1,
+            None => {}
+        }
+        Ok(())
+    }
+
     fn fault_is_due(&mut self, kind: OpKind) -> bool {
         let Some(at) = self.faults.iter().position(|fault| fault.kind == kind) else { return false };
         if self.faults[at].skip > 0 {
@@ -257,6 +270,7 @@ impl Disk for SimDisk {
 
     fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
         self.with(|disk, _| {
+            disk.check_readable(path)?;
             disk.files.read(path, offset, len).map_err(|error| with_context("read", path, &error))
         })
     }
@@ -266,7 +280,7 @@ impl Disk for SimDisk {
     }
 
     fn len(&self, path: &Path) -> io::Result<Option<u64>> {
-        self.with(|disk, _| Ok(disk.files.len(path)))
+        self.with(|disk, _| disk.check_readable(path).map(|()| disk.files.len(path)))
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
@@ -316,9 +330,18 @@ impl DiskFaults {
         self.with(|disk| disk.faults.push(Fault { kind, skip }));
     }
 
-    /// Cancels the pending faults of [`fail`](Self::fail).
+    /// After `skip` reads of the contents or the length of files whose paths end with `suffix`, fails all
+    /// further ones with EIO. Replaces an earlier such fault.
+    pub fn fail_reads(&self, suffix: &str, skip: u32) {
+        self.with(|disk| disk.read_fault = Some((suffix.to_owned(), skip)));
+    }
+
+    /// Cancels the pending faults of [`fail`](Self::fail) and [`fail_reads`](Self::fail_reads).
     pub fn clear_faults(&self) {
-        self.with(|disk| disk.faults.clear());
+        self.with(|disk| {
+            disk.faults.clear();
+            disk.read_fault = None;
+        });
     }
 
     /// Sets the capacity of the disk in bytes; `None` means unlimited.

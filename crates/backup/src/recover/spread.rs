@@ -29,14 +29,22 @@ struct Report {
     json: Value,
 }
 
-/// The copies in a directory, if its node does not host all shards.
-pub(super) fn if_incomplete(env: &Env, dir: &Path) -> Option<StoredCopies> {
-    let copies = StoredCopies::find(env, &[dir.to_owned()]).ok()?;
-    // A shard that is being created has no copy either, but it has no snapshot.
-    let has_snapshot = |shard: usize| {
-        env.disk.list(&dir.join(format!("shards/{shard}/snapshots"))).is_ok_and(|names| !names.is_empty())
+/// The copies in a directory, if its node does not host all shards. Damage is left to the recovery of a
+/// complete directory, which reports it.
+pub(super) fn if_incomplete(env: &Env, dir: &Path) -> io::Result<Option<StoredCopies>> {
+    use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
+    let copies = match StoredCopies::find(env, &[dir.to_owned()]) {
+        Err(error) if matches!(error.kind(), InvalidInput | InvalidData | UnexpectedEof) => return Ok(None),
+        copies => copies?,
     };
-    (1..copies.0.len()).any(|shard| copies.0[shard].is_empty() && has_snapshot(shard)).then_some(copies)
+
+    // A shard that is being created has no copy either, but it has no snapshot.
+    for shard in (1..copies.0.len()).filter(|shard| copies.0[*shard].is_empty()) {
+        if !env.disk.list(&dir.join(format!("shards/{shard}/snapshots")))?.is_empty() {
+            return Ok(Some(copies));
+        }
+    }
+    Ok(None)
 }
 
 /// Lists the copies of each shard or, with `--accept-loss`, merges them into a new cluster.

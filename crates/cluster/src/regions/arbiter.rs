@@ -184,7 +184,7 @@ impl Inner {
         let consensus = self.consensus();
         let began = Instant::now();
         loop {
-            let term = consensus.fork_term(used);
+            let term = consensus.fork_term(used)?;
             if !self.regions.has_arbiter() || names(&consensus.view()).len() < 2 {
                 return Ok(term);
             }

@@ -182,7 +182,7 @@ impl Inner {
         self.check_may_propose(&survey, is_automatic).await?;
 
         // Step 1: the term, and the arbiter's record.
-        let term = self.consensus().fork_term(survey.highest_term());
+        let term = self.consensus().fork_term(survey.highest_term())?;
         debug_assert!(term > survey.highest_term(), "the term of a takeover exceeds every known term");
         if self.regions.has_arbiter() {
             self.claim_at_arbiter(term, is_automatic).await?;

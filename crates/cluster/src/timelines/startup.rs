@@ -147,7 +147,7 @@ impl StartingNode<'_> {
         let client = TimelineClient::new(self.env, identity, self.secret);
         let own = identity.timeline();
         let has_several = self.has_several_logs()?;
-        let members = client.recorded_peers();
+        let members = client.recorded_peers()?;
         let log = OwnLog { is_empty: !identity.is_initialized(), has_several };
 
         let addresses = self.addresses_to_ask(&own, &log, &members);

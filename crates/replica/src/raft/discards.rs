@@ -106,7 +106,7 @@ impl Discards {
     ) -> io::Result<Self> {
         let path = dir.join(FILE);
         let mut stored = read(env, &path)?;
-        let covered = snapshots.newest_index();
+        let covered = snapshots.newest_index()?;
 
         // The previous run may have ended between its snapshot and the update of the file.
         if let Some(promise) = stored.promise.take_if(|promise| promise.index <= covered)
@@ -225,7 +225,7 @@ impl Discards {
         {
             return answer.clone();
         }
-        if self.snapshots.newest_index() >= index {
+        if self.snapshots.newest_index().is_ok_and(|covered| covered >= index) {
             let completed = state.completed.clone().filter(|(completed, _)| *completed == index);
             return EntryState::Saved(completed.map(|(_, places)| places).unwrap_or_default());
         }
@@ -314,7 +314,7 @@ impl RpcServer {
 
         // A replica that has not been handed the entry stops at the barrier, if it ever gets that part of the
         // log.
-        let has_reached = self.history.committed().max(self.snapshots.newest_index()) >= barrier;
+        let has_reached = self.history.committed().max(self.snapshots.newest_index()?) >= barrier;
         if !has_reached || !has_data {
             return discards.store(|stored| stored.barrier = stored.barrier.max(barrier));
         }
@@ -331,7 +331,8 @@ impl RpcServer {
         let discards = &self.history.discards;
         let shard = self.shard.number();
         let last = self.log.state(self.shard).last.map_or(0, |(index, _)| index);
-        let has_entry = last.max(self.snapshots.newest_index()) >= barrier;
+        let has_entry =
+            last >= barrier || !self.snapshots.newest_index().is_ok_and(|covered| covered < barrier);
         // A crash or a rewind leaves no exact record.
         let is_unsure = has_entry && discards.progress.was_applied_earlier(shard, barrier).is_none();
         let has_applied = discards.progress.has_applied(shard, barrier);

@@ -6,23 +6,32 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
-use quorate_env::{Op, Queue, Stream};
+use quorate_env::{Env, Op, Queue, Stream};
 use quorate_inject::inject;
 use quorate_log::ShardId;
 
 use super::consensus::Consensus;
 use super::rpc_server::RpcServer;
 use crate::codec::encode;
+use crate::durable::read_if_present;
 use crate::snapshot::{Pin, metadata_only};
+use crate::transport::JOIN_BYTES_MAX;
 use crate::transport::handshake::AuthenticatedCaller;
 use crate::transport::repair::{GoodCopy, RepairRequest, read_request, respond};
 use crate::types::NodeId;
 
 /// The file with the bus addresses of the other members, one per line. A node needs it when its log or its
 /// snapshot is unreadable.
-pub(crate) const PEERS_FILE: &str = "peers";
+const PEERS_FILE: &str = "peers";
+
+/// The contents of [`PEERS_FILE`], unless it is missing. Blocks.
+pub(crate) fn read_peers_file(env: &Env, dir: &Path) -> io::Result<Option<Bytes>> {
+    let remedy = "replace the file with one that has the bus address of each other member on a line";
+    read_if_present(&*env.disk, &dir.join(PEERS_FILE), JOIN_BYTES_MAX, remedy)
+}
 
 impl RpcServer {
     /// Serves a repair request. `self` is the server of shard 0.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use quorate_bus::secret::replace_file;
 use quorate_env::{Env, Instant, clock};
 
+use crate::durable::read_if_present;
 use crate::timing::Timing;
 
 const FILE: &str = "lease-promise";
@@ -52,10 +53,9 @@ fn encode(ms: u64) -> String {
 /// The stored milliseconds, unless the file is missing or damaged. A failed read is an error, because the
 /// file may have a longer promise.
 fn read(env: &Env, path: &Path) -> io::Result<Option<u64>> {
-    match env.disk.read(path, 0, FILE_BYTES_MAX) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        read => Ok(decode(&read?)),
-    }
+    let remedy = "keep this node stopped for twice the longest election-timeout-max that it has had, and \
+                  then delete the file";
+    Ok(read_if_present(&*env.disk, path, FILE_BYTES_MAX, remedy)?.and_then(|bytes| decode(&bytes)))
 }
 
 fn decode(bytes: &[u8]) -> Option<u64> {

@@ -17,13 +17,13 @@ use super::consensus::Consensus;
 use super::forced_membership::force;
 use super::history::READ_AGE_MAX;
 use super::regions::{common_index, region_response, terms_of};
-use super::repair_source::PEERS_FILE;
+use super::repair_source::read_peers_file;
 use crate::codec::EntryKind;
 use crate::identity::Identity;
 use crate::identity::timeline::{Timeline, fork_term};
 use crate::transport::messages::{ForcedVoters, LogDoubts, Request};
 use crate::transport::regions::{Announcement, NodeReport, RegionRequest, RegionResponse};
-use crate::transport::{Class, Connection, Denied, Dialer, JOIN_BYTES_MAX, Keyring, join_rpc};
+use crate::transport::{Class, Connection, Denied, Dialer, Keyring, join_rpc};
 use crate::types::{Member, NodeId, Vote, term_of};
 
 /// The search for the cluster version reads this much of the end of a log. The reads block.
@@ -35,11 +35,14 @@ const LEVEL_BYTES_MAX: usize = 4 << 20;
 ///
 /// The last batch may have an older one, because a leader that has restarted proposes with the version that
 /// it has replayed so far.
-pub(crate) fn logged_level(log: &Log, shard: ShardId) -> u16 {
+///
+/// # Errors
+/// If the disk fails. Purged and damaged entries are skipped.
+pub(crate) fn logged_level(log: &Log, shard: ShardId) -> io::Result<u16> {
     let last = log.state(shard).last.map_or(0, |(index, _)| index);
-    let read = |index: u64| log.read(shard, index..index + 1, 1).ok()?.pop();
+    let read = |index: u64| log.read(shard, index..index + 1, 1).map(|mut found| found.pop()).transpose();
     let newest_first = (1..=last).rev().take(LEVEL_ENTRIES_MAX).filter_map(read);
-    highest_level(newest_first.map(|entry| (level_of(&entry), entry.payload.len())))
+    highest_level(newest_first.map(|read| read.map(|entry| (level_of(&entry), entry.payload.len()))))
 }
 
 /// The cluster version of an entry, if it is a batch of a version that this binary knows.
@@ -53,17 +56,23 @@ fn level_of(entry: &quorate_log::Entry) -> Option<u16> {
 
 /// The highest cluster version of these entries, which come with their sizes. It reads no more of them than
 /// it needs or can afford.
-fn highest_level(entries: impl Iterator<Item = (Option<u16>, usize)>) -> u16 {
+fn highest_level(entries: impl Iterator<Item = io::Result<(Option<u16>, usize)>>) -> io::Result<u16> {
     let mut highest = level::OLDEST;
     let mut bytes_read = 0;
-    for (found, bytes) in entries {
+    for entry in entries {
+        let (found, bytes) = match entry {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {
+                continue;
+            }
+            entry => entry?,
+        };
         highest = highest.max(found.unwrap_or(level::OLDEST));
         bytes_read += bytes;
         if highest == level::NEWEST || bytes_read >= LEVEL_BYTES_MAX {
             break;
         }
     }
-    highest
+    Ok(highest)
 }
 
 /// Moves Raft to `term` by the heartbeat of a leader that does not exist. The next election has a later term.
@@ -113,11 +122,17 @@ impl TimelineClient {
     }
 
     /// The bus addresses of the other members, as the data directory records them. Blocks.
-    #[must_use]
-    pub fn recorded_peers(&self) -> BTreeSet<String> {
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn recorded_peers(&self) -> io::Result<BTreeSet<String>> {
         let Dialer { env, identity, .. } = &self.0;
-        let file = env.disk.read(&identity.dir().join(PEERS_FILE), 0, JOIN_BYTES_MAX).unwrap_or_default();
-        String::from_utf8_lossy(&file).lines().map(str::to_owned).chain(identity.timeline().peers).collect()
+        let file = read_peers_file(env, identity.dir())?.unwrap_or_default();
+        Ok(String::from_utf8_lossy(&file)
+            .lines()
+            .map(str::to_owned)
+            .chain(identity.timeline().peers)
+            .collect())
     }
 
     /// Announces the timeline of this node, which listens at `own`, to the node at `bus`. Returns that node's
@@ -227,14 +242,16 @@ impl Consensus {
     }
 
     /// The term for a timeline that this node starts now. `used` is the highest term that it has heard of.
-    #[must_use]
-    pub fn fork_term(&self, used: u64) -> u64 {
-        fork_term(
-            used,
-            self.clock.now_ms(),
-            self.identity.node_id(),
-            self.level().max(logged_level(&self.log, ShardId(0))),
-        )
+    ///
+    /// # Errors
+    /// If the term depends on the cluster version in the log, and that cannot be read.
+    pub fn fork_term(&self, used: u64) -> Result<u64, String> {
+        let mut level = self.level();
+        if level < level::NEWEST {
+            let logged = logged_level(&self.log, ShardId(0));
+            level = level.max(logged.map_err(|error| format!("this node cannot read its log: {error}"))?);
+        }
+        Ok(fork_term(used, self.clock.now_ms(), self.identity.node_id(), level))
     }
 
     /// Causes an election in a term above `term`, as a heartbeat from a leader of that term would. No entry
@@ -303,10 +320,14 @@ impl Consensus {
 mod tests {
     use super::*;
 
+    fn highest(entries: &[(Option<u16>, usize)]) -> u16 {
+        highest_level(entries.iter().copied().map(Ok)).unwrap()
+    }
+
     #[test]
     fn the_batch_of_a_restarted_leader_does_not_lower_the_logged_version() {
-        assert_eq!(highest_level([(None, 0), (Some(5), 50), (Some(8), 50), (Some(7), 50)].into_iter()), 8);
-        assert_eq!(highest_level(std::iter::empty()), level::OLDEST);
+        assert_eq!(highest(&[(None, 0), (Some(5), 50), (Some(8), 50), (Some(7), 50)]), 8);
+        assert_eq!(highest(&[]), level::OLDEST);
     }
 
     #[test]
@@ -319,6 +340,14 @@ mod tests {
 
     #[test]
     fn the_search_for_the_version_ends_at_large_entries() {
-        assert_eq!(highest_level([(Some(7), LEVEL_BYTES_MAX), (Some(8), 50)].into_iter()), 7);
+        assert_eq!(highest(&[(Some(7), LEVEL_BYTES_MAX), (Some(8), 50)]), 7);
+    }
+
+    #[test]
+    fn the_search_for_the_version_skips_damage_but_no_failed_read() {
+        let after =
+            |kind: io::ErrorKind| highest_level([Err(kind.into()), Ok((Some(8), 50))].into_iter()).ok();
+        assert_eq!([io::ErrorKind::InvalidData, io::ErrorKind::NotFound].map(after), [Some(8); 2]);
+        assert_eq!(after(io::ErrorKind::Other), None);
     }
 }

@@ -43,7 +43,11 @@ pub async fn refuse_start(
     let contradiction = identity.contradiction()?;
 
     let client = TimelineClient::new(env, identity, secret);
-    let mut addresses = client.recorded_peers();
+    // The start is refused in any case, and the next one asks again.
+    let mut addresses = client.recorded_peers().unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot ask all members");
+        BTreeSet::from_iter(identity.timeline().peers)
+    });
     addresses.extend(contradiction.addresses.iter().chain(hints).cloned());
 
     // The exchange also informs each member of the contradiction.

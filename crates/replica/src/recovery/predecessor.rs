@@ -116,7 +116,11 @@ impl Predecessor {
     fn of_directory(env: &Env, dir: &Path) -> io::Result<Self> {
         let found = inspect(env, dir)?;
         let stored = Identity::stored_in(env, dir)?.unwrap_or_default();
-        let secret = Secret::stored_in(env, dir).ok().flatten();
+        // Without a secret the result is a separate cluster, which a passing error must not decide.
+        let secret = match Secret::stored_in(env, dir) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            secret => secret?,
+        };
         Ok(Self {
             secret,
             clusters: vec![found.cluster],
@@ -152,7 +156,7 @@ impl Predecessor {
 
         let identity = Identity::of_file(env, dir, stored, false).into();
         let client = TimelineClient::new(env, &identity, secret);
-        let mut addresses = client.recorded_peers();
+        let mut addresses = client.recorded_peers()?;
         addresses.extend(this.members.values().map(|member| member.bus.clone()));
         let answers = join_all(addresses.iter().map(|bus| client.contact("", bus, REQUEST_TIMEOUT))).await;
 

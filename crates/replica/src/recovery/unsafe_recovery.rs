@@ -412,7 +412,7 @@ fn next_fork_term(env: &Env, dir: &Path, mut used: u64, id: NodeId) -> io::Resul
     for shard in (0..shard_count(&log)).map(|number| log.shard_id(number)) {
         used = used.max(ShardData::read(env, dir, &log, shard)?.map_or(0, |data| data.term()));
     }
-    Ok(fork_term(used, wall_ms(), id, logged_level(&log, SHARD)))
+    Ok(fork_term(used, wall_ms(), id, logged_level(&log, SHARD)?))
 }
 
 /// Copies the files if the recovery drops entries, and saves the writes behind the damage of a single log

@@ -14,6 +14,7 @@ use quorate_keyspace::regions::RegionId;
 use super::rewind::command_file::{CommandFile, Wrapping};
 use crate::changesets::Changesets;
 use crate::dropped::{lost_writes_name, next_number};
+use crate::durable::read_if_present;
 
 const MARKER: &str = "void-writes-saved";
 
@@ -35,9 +36,13 @@ impl<'a> VoidFile<'a> {
     }
 
     /// Whether this node has finished it before.
-    #[must_use]
-    pub fn is_saved(&self) -> bool {
-        self.disk.read(&self.dir.join(MARKER), 0, 64).is_ok_and(|bytes| bytes == self.membership)
+    ///
+    /// # Errors
+    /// If the disk fails. A second file could make an operator replay the writes twice.
+    pub fn is_saved(&self) -> io::Result<bool> {
+        let remedy = "delete the file. The node may then save the same writes again";
+        let marker = read_if_present(self.disk, &self.dir.join(MARKER), 64, remedy)?;
+        Ok(marker.is_some_and(|bytes| bytes == self.membership))
     }
 
     /// Appends writes.

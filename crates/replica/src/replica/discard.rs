@@ -152,7 +152,7 @@ impl Replica {
 
             // A member may hold before an earlier entry, which only this node was able to apply.
             let wanted = consensus.discards().wanted_snapshot();
-            if wanted < index && wanted > consensus.snapshots.newest_index() {
+            if wanted < index && consensus.snapshots.newest_index().is_ok_and(|covered| covered < wanted) {
                 self.save_state().await?;
             }
             clock::sleep(ASK_INTERVAL).await;

@@ -115,11 +115,11 @@ impl Node {
         };
         let Some(before @ (true, identity, _)) = state() else { return Ok(()) };
         let (mut file, mut scanned) = (VoidFile::new(&self.changesets, identity), Vec::new());
-        if file.is_saved() {
-            return Ok(());
-        }
         let failed =
             |error: io::Error| CommandError::new(format!("ERR the void writes cannot be saved: {error}"));
+        if file.is_saved().map_err(failed)? {
+            return Ok(());
+        }
         for void in voids {
             let (floor, last) = self.retained_of(void.region);
             let (first, mut writes) =
@@ -218,10 +218,10 @@ impl Node {
         Ok(())
     }
 
-    /// The membership whose void writes this node has yet to save.
+    /// Whether this node may have void writes to save. The attempt to save them reports a failed read.
     fn has_unsaved_writes(&self) -> bool {
         let removed = self.with_regions(|regions| regions.is_removed().then(|| regions.identity())).flatten();
-        removed.is_some_and(|identity| !VoidFile::new(&self.changesets, identity).is_saved())
+        removed.is_some_and(|identity| !VoidFile::new(&self.changesets, identity).is_saved().unwrap_or(false))
     }
 
     /// Makes sure that this node has saved the void writes, before a first copy from these addresses replaces
@@ -252,7 +252,7 @@ impl Node {
             self.with_regions(|regions| (!regions.is_joining()).then(|| regions.identity())).flatten();
         if let Some(ended) = self.regions.membership.replace(identity).filter(|old| Some(*old) != identity)
             && self.placement().is_some()
-            && !VoidFile::new(&self.changesets, ended).is_saved()
+            && !VoidFile::new(&self.changesets, ended).is_saved().unwrap_or(false)
         {
             self.regions.void_index.set(self.replica.with_keyspace(|k| k.index()));
         }

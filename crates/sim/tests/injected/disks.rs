@@ -313,3 +313,22 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::TruncateCommitted, candidate_is_behind, 4),
     (Bug::ReplyBeforeApply, apply_waits, 2),
 ];
+
+#[test]
+fn a_start_fails_with_a_remedy_if_it_cannot_read_a_small_file() {
+    let mut lab = Lab::new(0, 3, Settings::default());
+    let machine = lab.c.machine(3);
+    let disk = lab.c.world().disk(machine);
+    for file in ["/.history", "/peers", "/lease-promise"] {
+        disk.fail_reads(file, 0);
+        lab.c.restart(3);
+        lab.run_for(SECOND);
+        let exit = format!("{:?}", lab.c.exit(3));
+        assert!(exit.contains(file) && exit.contains("If the error persists"), "{file}: {exit}");
+    }
+
+    disk.clear_faults();
+    lab.c.restart(3);
+    lab.run_for(2 * SECOND);
+    assert_eq!(lab.write_on_each(&[3], "r"), []);
+}

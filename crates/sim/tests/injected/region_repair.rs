@@ -157,6 +157,67 @@ fn an_interrupted_rewind_keeps_one_copy() {
     }
 }
 
+/// Runs a node for a moment, and clears the faults of its disk. Returns whether it has failed with EIO.
+fn fails_to_start(r: &mut TwoRegions, n: usize) -> bool {
+    r.c.start(n);
+    r.c.run_for(300 * MS);
+    let has_failed = format!("{:?}", r.c.exit(n)).contains("os error 5");
+    r.c.crash(n);
+    disk(r, n).clear_faults();
+    has_failed
+}
+
+#[test]
+fn a_failed_read_does_not_hide_an_interrupted_rewind() {
+    let is_moving = |r: &mut TwoRegions| {
+        let copies = names(r, 2, "dropped-");
+        copies.iter().any(|copy| disk(r, 2).read(format!("data/{copy}/moving")).is_ok())
+    };
+    let mut r = start(0, Settings::default());
+    lose_east(&mut r, 0, |r| {
+        damage(r, 2, SHARED, false);
+        r.c.world().network().heal();
+        let has_marker = (0..24).any(|skip| {
+            disk(r, 2).fail(OpKind::Sync, skip);
+            fails_to_start(r, 2);
+            is_moving(r)
+        });
+        assert!(has_marker);
+
+        for file in ["/moving", "/origin"] {
+            disk(r, 2).fail_reads(file, 0);
+            assert!(fails_to_start(r, 2) && is_moving(r), "{file}");
+        }
+    });
+    assert!(!is_moving(&mut r) && has_one_copy(&mut r, 2, "log"));
+    assert_eq!(r.finish(), []);
+}
+
+/// Each read of the snapshot fails in turn. The log can be truncated, so the node keeps that snapshot.
+#[test]
+fn a_failed_read_does_not_make_a_rewind_start_empty() {
+    let snapshots = |r: &mut TwoRegions| {
+        Vec::from_iter(disk(r, 1).list("data/snapshots").into_iter().filter(|name| name.ends_with(".snap")))
+    };
+    let mut r = start(0, Settings::default());
+    r.insist(1, &["SAVE"]);
+    r.run_for(SECOND);
+    let before = snapshots(&mut r);
+    assert!(!before.is_empty());
+
+    lose_east(&mut r, 0, |r| {
+        r.c.world().network().heal();
+        let failures = (0..100).take_while(|skip| {
+            disk(r, 1).fail_reads(".snap", *skip);
+            let has_failed = fails_to_start(r, 1);
+            assert_eq!(snapshots(r), before, "{skip}");
+            has_failed
+        });
+        assert!((1..100).contains(&failures.count()));
+    });
+    assert_eq!(r.finish(), []);
+}
+
 /// Node 5 is repaired by its neighbours. Node 6 can be repaired only after they have taken over without it.
 #[test]
 fn damaged_standby_nodes_return_without_the_primary() {

@@ -205,7 +205,7 @@ impl Consensus {
         let progress = node_shared.progress.clone();
         let orders = &node_shared.discard_orders;
         let discards = Discards::open(&env, &dir, identity.clone(), snapshots.clone(), progress, orders)?;
-        let summary = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
+        let summary = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster())?;
         let history =
             Arc::new(History::new(summary, identity.clone(), discards, freshness.clone(), events.tx.clone()));
 

@@ -8,6 +8,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::codec::{decode_first, encode};
-use crate::durable::durable;
+use crate::durable::{durable, read_if_present};
 use crate::identity::position::{Position, first_collision, first_term_conflict};
 use crate::raft::consensus::Consensus;
 use crate::transport::history::exchanges_reports;
@@ -33,6 +34,8 @@ const FILE_BYTES_MAX: usize = 512;
 const SAMPLES_MIN: usize = 5;
 const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The pause after a failed read of the file.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A leader that accepts subscriptions answers the check too, so few entries ever wait.
 const UNCHECKED_MAX: usize = 64;
@@ -59,22 +62,27 @@ pub(crate) struct SeenEntries {
 }
 
 impl SeenEntries {
-    /// Reads the entry of the last run. Blocks.
-    pub(crate) fn open(consensus: Consensus) -> Self {
-        let path: Arc<Path> = consensus.history.summary.dir.join(FILE).into();
-        let file = consensus.env.disk.read(&path, 0, FILE_BYTES_MAX).unwrap_or_default();
-        let mut stored = decode_record(&file);
-        inject!(SeenEntryForgotten => stored = None);
-
+    pub(crate) fn new(consensus: Consensus) -> Self {
         Self {
+            path: consensus.history.summary.dir.join(FILE).into(),
             consensus,
-            path,
             last: Cell::default(),
             samples: RefCell::default(),
-            unchecked: RefCell::new(stored.into_iter().collect()),
+            unchecked: RefCell::default(),
             leader: Cell::default(),
             changed: Notify::new(),
         }
+    }
+
+    /// Schedules a check of the entry of the last run. Blocks.
+    fn load(&self) -> io::Result<()> {
+        let file = read_if_present(&*self.consensus.env.disk, &self.path, FILE_BYTES_MAX, "delete the file")?;
+        inject!(SeenEntryForgotten => return Ok(()));
+
+        if let Some(stored) = file.and_then(|file| decode_record(&file)) {
+            self.unchecked.borrow_mut().push_front(stored);
+        }
+        Ok(())
     }
 
     /// Schedules a check of the last entry before a new subscription.
@@ -97,6 +105,9 @@ impl SeenEntries {
 
     /// Checks and stores the entries. The file keeps an entry until that is checked.
     pub(crate) async fn run(&self) -> Infallible {
+        let warn =
+            |error: &io::Error| tracing::warn!("cannot check the history of the last run yet: {error}");
+        let mut is_loaded = self.load().inspect_err(warn).is_ok();
         let mut stored = None;
         loop {
             let unchecked = self.unchecked.borrow().front().cloned();
@@ -105,6 +116,9 @@ impl SeenEntries {
                     Some(()) => _ = self.unchecked.borrow_mut().pop_front(),
                     None => clock::sleep(RETRY_INTERVAL).await,
                 }
+            } else if !is_loaded {
+                clock::sleep(RELOAD_INTERVAL).await;
+                is_loaded = self.load().is_ok();
             } else if let Some(last) = self.last.get().filter(|last| stored != Some(*last)) {
                 self.sample_term_of(last).await;
                 self.store(&self.record_of(last)).await;

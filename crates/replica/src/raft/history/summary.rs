@@ -4,6 +4,7 @@
 //! The positions of removed entries are in a file beside the snapshots. A node that installs a snapshot takes
 //! them from its leader.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -13,7 +14,7 @@ use quorate_log::{IndexTerm, Log, ShardId};
 use tokio::sync::oneshot;
 
 use crate::codec::{decode, encode};
-use crate::durable::write_atomically;
+use crate::durable::{read_if_present, write_atomically};
 use crate::identity::position::{
     Position, SAMPLED_OFFSETS, covers, first_collision, first_term_conflict, has_reached, sorted, summarize,
 };
@@ -43,8 +44,14 @@ struct Compacted {
 impl LogSummary {
     /// Reads the stored positions. Those of an earlier cluster are ignored, because a recovery may have cut
     /// or emptied the log. Blocks.
-    pub(crate) fn open(log: Log, shard: ShardId, disk: Arc<dyn Disk>, dir: PathBuf, cluster: u64) -> Self {
-        let stored = read(&*disk, &dir.join(FILE)).filter(|(owner, _)| *owner == cluster);
+    pub(crate) fn open(
+        log: Log,
+        shard: ShardId,
+        disk: Arc<dyn Disk>,
+        dir: PathBuf,
+        cluster: u64,
+    ) -> io::Result<Self> {
+        let stored = read(&*disk, &dir.join(FILE))?.filter(|(owner, _)| *owner == cluster);
         let mut positions = stored.map(|(_, positions)| positions).unwrap_or_default();
 
         // A crash may have come between the file and its purge.
@@ -52,7 +59,7 @@ impl LogSummary {
         let purged = log.state(shard).purged.map_or(0, |(index, _)| index);
         positions.retain(|position| position.index <= purged);
 
-        Self { log, shard, disk, dir, cluster, compacted: Mutex::new(Compacted { positions, received }) }
+        Ok(Self { log, shard, disk, dir, cluster, compacted: Mutex::new(Compacted { positions, received }) })
     }
 
     /// The position of an entry that is in the log.
@@ -218,7 +225,7 @@ impl LogSummary {
         let checksum = crc32c::crc32c(&contents).to_le_bytes();
         let ops = write_atomically(self.dir.join(FILE), [&checksum[..], &contents].concat().into());
 
-        let report = |result: std::io::Result<()>| match result {
+        let report = |result: io::Result<()>| match result {
             Ok(()) => _ = done.map(|done| done.send(())),
             Err(error) => tracing::warn!(%error, "cannot store the positions of the compacted log"),
         };
@@ -230,14 +237,15 @@ impl LogSummary {
     }
 }
 
-/// The cluster ID and the positions in the file, unless it is missing or damaged.
-fn read(disk: &dyn Disk, path: &Path) -> Option<(u64, Vec<Position>)> {
-    let file = disk.read(path, 0, FILE_BYTES_MAX).ok()?;
+/// The cluster ID and the positions in the file, unless it is missing or damaged. A failed read is an error,
+/// because the positions may be the only evidence of a fork.
+fn read(disk: &dyn Disk, path: &Path) -> io::Result<Option<(u64, Vec<Position>)>> {
+    let Some(file) = read_if_present(disk, path, FILE_BYTES_MAX, "delete the file")? else { return Ok(None) };
     let intact =
         file.split_first_chunk().filter(|(sum, contents)| **sum == crc32c::crc32c(contents).to_le_bytes());
     let Some((_, contents)) = intact else {
         tracing::warn!("{} is damaged: this node takes its contents from the next leader", path.display());
-        return None;
+        return Ok(None);
     };
-    decode(contents).ok()
+    Ok(decode(contents).ok())
 }

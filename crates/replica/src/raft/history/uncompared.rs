@@ -38,7 +38,8 @@ impl Uncompared {
     ) -> Option<Self> {
         let index = own.commit_not_covered_by(other)?;
         // Earlier releases keep no summary, so a short one is normal for their entries.
-        if applied_level.max(logged_level(&own.log, own.shard)) < SINCE_LEVEL {
+        // A log that cannot be read may have later ones.
+        if logged_level(&own.log, own.shard).is_ok_and(|logged| applied_level.max(logged) < SINCE_LEVEL) {
             return None;
         }
         Self::up_to(identity, own.shard, (index, own.log.term_of(own.shard, index)?))

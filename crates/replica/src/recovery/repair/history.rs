@@ -120,7 +120,7 @@ impl Client {
     ) -> io::Result<Checked> {
         let Dialer { env, identity, .. } = &self.dialer;
         let dir = snapshot_dir(identity.dir(), shard);
-        let own = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
+        let own = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster())?;
         let forced_term = identity.proposal_floor();
         let uncompared_by = |other: &[Position]| match damaged {
             Some(it) if it.is_covered_by(other, &own) => None,

@@ -172,7 +172,7 @@ async fn find_method(
     }
     let checked = match peers.check_all_histories(log).await {
         Ok(checked) => checked,
-        Err(contradiction) => return Some(Err(contradiction)),
+        Err(error) => return Some(Err(error)),
     };
 
     // A peer that has not shown its history may have other entries, so the rest must suffice.

@@ -18,11 +18,11 @@ use quorate_log::{ShardId, find_payload};
 use crate::advice::REPLACE_NODE_ADVICE;
 use crate::identity::Identity;
 use crate::identity::credentials::HelloExtension;
-use crate::raft::repair_source::PEERS_FILE;
+use crate::raft::repair_source::read_peers_file;
 use crate::recovery::data_directory::{snapshot_dir, snapshot_files};
 use crate::snapshot::DIVERGED_FILE;
 use crate::transport::repair::{CONNECT_TIMEOUT, Download, GoodCopy, RepairRequest, read_request, respond};
-use crate::transport::{Dialer, JOIN_BYTES_MAX, Keyring, handshake, listening};
+use crate::transport::{Dialer, Keyring, handshake, listening};
 
 /// The pause between two rounds of requests.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -103,23 +103,26 @@ impl RepairPeers {
     }
 
     /// The recorded addresses of the other members and, if there may be any, those to join.
-    fn addrs(&self) -> BTreeSet<String> {
-        let recorded = self.env.disk.read(&self.identity.dir().join(PEERS_FILE), 0, JOIN_BYTES_MAX);
+    fn addrs(&self) -> io::Result<BTreeSet<String>> {
+        let recorded = read_peers_file(&self.env, self.identity.dir())?;
         // An empty file says that there is no other member. A missing file says nothing.
-        let is_alone = recorded.as_ref().is_ok_and(bytes::Bytes::is_empty);
+        let is_alone = recorded.as_ref().is_some_and(bytes::Bytes::is_empty);
         let recorded = String::from_utf8_lossy(&recorded.unwrap_or_default()).into_owned();
 
         let mut addrs = BTreeSet::from_iter(recorded.lines().map(str::to_owned));
         if !is_alone {
             addrs.extend(self.join.iter().cloned());
         }
-        addrs
+        Ok(addrs)
     }
 
-    fn client(&self) -> Client {
+    fn client(&self) -> io::Result<Client> {
         let keyring = Keyring::open(&self.env, &self.identity, self.secret.clone());
-        let addrs = self.addrs();
-        Client { dialer: Dialer { env: self.env.clone(), identity: self.identity.clone(), keyring }, addrs }
+        let addrs = self.addrs()?;
+        Ok(Client {
+            dialer: Dialer { env: self.env.clone(), identity: self.identity.clone(), keyring },
+            addrs,
+        })
     }
 
     /// Repeats `attempt` until it succeeds, and serves other nodes meanwhile. Returns `None` at once if no
@@ -129,7 +132,7 @@ impl RepairPeers {
         damage: &impl Display,
         attempt: impl AsyncFn(&Client) -> Option<T>,
     ) -> io::Result<Option<T>> {
-        let client = self.client();
+        let client = self.client()?;
         if client.addrs.is_empty() {
             return Ok(None);
         }

@@ -299,7 +299,7 @@ impl Repair {
         }
 
         let dir = snapshot_dir(identity.dir(), shard);
-        let summary = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
+        let summary = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster())?;
         summary.expect_snapshot(last, checked.summary).await;
         Ok(())
     }

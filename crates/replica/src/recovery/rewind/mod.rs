@@ -119,9 +119,10 @@ async fn drop_lost_entries(env: &Env, identity: &Arc<Identity>, later: &Timeline
     let point = common
         .filter(|_| recovery.corruption().is_none())
         .filter(|_| common == common_index(&terms_of(&log), &later.ancestry))
-        .map(|common| RecoveryPoint { shard: 0, entry: common + 1, command: 1 })
-        .filter(|point| check_start_after_rollback(env, dir, &log, *point).is_ok());
-    if let Some(point) = point {
+        .map(|common| RecoveryPoint { shard: 0, entry: common + 1, command: 1 });
+    if let Some(point) = point
+        && can_truncate_at(env, dir, &log, point)?
+    {
         // Writes are never truncated without a copy (R196). If it does not fit, a node with one log moves the
         // files instead.
         let may_truncate = !drops_writes || copy.copy_files().await?;
@@ -140,6 +141,16 @@ async fn drop_lost_entries(env: &Env, identity: &Arc<Identity>, later: &Timeline
         )));
     }
     start_empty(env, dir, &copy).await
+}
+
+/// Whether a node could start after a truncation. False if the check refuses it or finds damage. An I/O error
+/// decides nothing, because it may pass.
+fn can_truncate_at(env: &Env, dir: &Path, log: &Log, point: RecoveryPoint) -> io::Result<bool> {
+    use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
+    match check_start_after_rollback(env, dir, log, point) {
+        Err(error) if matches!(error.kind(), InvalidInput | InvalidData | UnexpectedEof) => Ok(false),
+        checked => checked.map(|()| true),
+    }
 }
 
 /// Drops the entries and the snapshots of log 0 from `point` on.

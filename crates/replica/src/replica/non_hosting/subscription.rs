@@ -46,7 +46,7 @@ struct LeaderStatus {
 impl Replica {
     /// Keeps a subscription open for as long as this node does not host the shard.
     pub(super) async fn run_subscription(self) {
-        let seen = SeenEntries::open(self.consensus().clone());
+        let seen = SeenEntries::new(self.consensus().clone());
         tokio::select! {
             biased;
             () = self.subscribe_to_leaders(&seen) => {}
