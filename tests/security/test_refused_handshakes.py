@@ -157,6 +157,22 @@ def test_an_offline_recovery_is_refused_while_a_member_runs_with_tls(make_cluste
     assert node.restart().call("SET", "k", "v") == "OK"
 
 
+def test_a_node_with_tls_does_not_recover_beside_members_without_it(make_cluster, tmp_path):
+    folder = tmp_path / "tls"
+    tls.make(folder, "init", "localhost")
+    *_, node = make_cluster().start(3).nodes
+    node.terminate()
+    node.args += tls.settings(folder, 0, tls_cluster="yes")
+    node.launch()
+
+    def refusal():
+        with pytest.raises(ErrorReply) as error:
+            node.call("QUORATE", "RECOVER", "ACCEPT-LOSS", 1, 2, timeout=60)
+        return "refuses the handshake" in str(error.value)
+
+    eventually(refusal, "the node names the cause", timeout=60)
+
+
 def test_a_standby_that_has_missed_a_rotation_does_not_take_over(make_cluster):
     (east,), (west,) = start_regions(make_cluster(), 1)
     west.kill()

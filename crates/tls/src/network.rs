@@ -26,6 +26,8 @@ const HANDSHAKES_MAX: usize = 1024;
 /// How long to use plaintext with a node that did not speak TLS. TLS is then tried again, because the node
 /// may have restarted and require it.
 const TLS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// A proxy closes a connection within this time if its backend refuses it.
+const PROXY_CLOSE_TIME: Duration = Duration::from_millis(200);
 /// Distinguishes TLS from a plaintext bus handshake. A TLS handshake record begins with this byte.
 const HANDSHAKE: u8 = 0x16;
 /// This bit of the fourth byte is set in a plaintext bus handshake, and never in a TLS record.
@@ -86,12 +88,23 @@ impl TlsNetwork {
                 // accepts a new connection.
                 self.plain.connect_with(addr, watch).await.inspect(|_| self.mark_plain(addr, &error))
             }
+            // A node without TLS closes the connection, and may be serving.
+            Err(error) if cause::is_closed(&error) && self.awaits_greeting(addr, watch).await => {
+                Err(dial_failure(addr, &error, CA_FILE))
+            }
             // A proxy in front of a dead node closes the connection too, so this is no refusal.
             Err(error) if cause::is_closed(&error) || error.kind() == io::ErrorKind::TimedOut => {
                 Err(io::Error::new(io::ErrorKind::ConnectionAborted, dial_failure(addr, &error, CA_FILE)))
             }
             connected => connected.map_err(|error| dial_failure(addr, &error, CA_FILE)),
         }
+    }
+
+    /// Whether a new connection stays open while nothing is sent. A node waits for its caller, and a proxy
+    /// closes the connection as soon as it has found its node dead.
+    async fn awaits_greeting(&self, addr: &str, watch: Keepalive) -> bool {
+        let Ok(mut stream) = self.plain.connect_with(addr, watch).await else { return false };
+        timeout(PROXY_CLOSE_TIME, stream.read_u8()).await.is_err()
     }
 
     async fn listen(

@@ -60,7 +60,8 @@ impl Survey {
             {
                 return Err(format!(
                     "node {id} at {} refuses the handshake, so it may still serve: {why}. Correct that, or \
-                     stop the process at that address, or block the address in a firewall",
+                     stop the process at that address. If the address now belongs to another cluster, block \
+                     it in a firewall",
                     member.bus
                 ));
             }

@@ -78,7 +78,9 @@ impl Keyring {
         let is_promoted = current != held[0];
         // The operator may replace the secret while this node is down, so it is recorded in advance. Outside
         // of a rotation, a failure can wait for the next reload.
-        let recorded = retired_secrets::record(env, dir, &held[0]);
+        // During a rotation the old one is recorded already, and the operator may have deleted it since.
+        let in_advance = if is_promoted && held.len() > 1 { &current } else { &held[0] };
+        let recorded = retired_secrets::record(env, dir, in_advance);
         if is_promoted || next.is_some() {
             recorded?;
         }

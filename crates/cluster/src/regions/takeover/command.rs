@@ -112,6 +112,8 @@ impl Cluster {
             return Ok(());
         }
 
+        survey.check_refusals()?;
+
         // The term of a fork encodes its time, so this timeline wins against an earlier takeover (R194).
         self.fork(survey, &[]).await?;
         self.until_fork_completes().await
