@@ -83,13 +83,17 @@ impl Replica {
         let consensus = self.consensus();
         let room = consensus.disk_space();
 
-        // A voter has not missed the entries of other groups, but its own entries pin their segments. Only
-        // `disk-free-min` then limits the files, unless its value 1 has disabled it.
-        let is_disk_checked = room.is_some_and(|room| room.least > 1);
-        let bytes = if is_disk_checked && !self.shared.logs_share_voters.get() {
+        let on_disk = consensus.log.stats().bytes_on_disk;
+
+        // A voter has not missed the entries of other groups, but its own entries pin their segments. Those
+        // may take half of the space above `disk-free-min`, at which all groups would refuse writes. The value
+        // 1 disables that parameter.
+        let has_room =
+            room.is_some_and(|room| room.least > 1 && on_disk < room.free.saturating_sub(room.least));
+        let bytes = if has_room && !self.shared.logs_share_voters.get() {
             consensus.log.state(consensus.shard()).bytes
         } else {
-            consensus.log.stats().bytes_on_disk
+            on_disk
         };
         bytes > self.shared.inner.borrow().options.follower_log_max || room.is_some_and(|room| room.is_short)
     }
