@@ -86,8 +86,8 @@ impl Replica {
         let on_disk = consensus.log.stats().bytes_on_disk;
 
         // A voter has not missed the entries of other groups, but its own entries pin their segments. Those
-        // may take half of the space above `disk-free-min`, at which all groups would refuse writes. The value
-        // 1 disables that parameter.
+        // may take half of the space above `disk-free-min`, at which all groups would refuse writes. The
+        // value 1 disables that parameter.
         let has_room =
             room.is_some_and(|room| room.least > 1 && on_disk < room.free.saturating_sub(room.least));
         let bytes = if has_room && !self.shared.logs_share_voters.get() {
