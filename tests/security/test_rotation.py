@@ -142,3 +142,18 @@ def test_a_rotation_out_of_order_is_reported_and_repaired(make_cluster):
     (first.folder / "cluster-secret.next").write_text(new)
     eventually(lambda: "cannot connect" not in warnings(first), "the warning ends")
     second.wait_answers()
+
+
+@pytest.mark.extended
+def test_the_fingerprint_shows_which_nodes_have_the_same_next_secret(make_cluster):
+    nodes = make_cluster().start(3).nodes
+    for node, letter in zip(nodes, "aab", strict=True):
+        (node.folder / "new-secret").write_text(letter * 32)
+        (node.folder / "new-secret").rename(node.folder / "cluster-secret.next")
+
+    def fingerprint(node):
+        pattern = rf"node {node.number}: {ROTATING}, with the fingerprint (\w+)"
+        return eventually(lambda: re.search(pattern, str(node.call("QUORATE", "STATUS"))), "the node reads the file")[1]
+
+    first, second, third = map(fingerprint, nodes)
+    assert first == second != third

@@ -227,13 +227,14 @@ impl Consensus {
         self.peers.is_refused(id) || self.failing_handshakes().iter().any(|(other, _)| *other == id)
     }
 
-    /// Reads the cluster secrets from the data directory again. Returns whether a rotation is in progress.
+    /// Reads the cluster secrets from the data directory again. During a rotation, returns its fingerprint.
     /// Blocks.
     ///
     /// # Errors
     /// If a file is unreadable or was changed out of order. The node keeps the secrets that it has.
-    pub fn reload_secrets(&self) -> io::Result<bool> {
-        self.keyring.reload(&self.env, &self.identity)
+    pub fn reload_secrets(&self) -> io::Result<Option<String>> {
+        self.keyring.reload(&self.env, &self.identity)?;
+        Ok(self.keyring.rotation_fingerprint())
     }
 
     /// Requests a snapshot of the current state.

@@ -50,14 +50,20 @@ impl Keyring {
         self.secrets().iter().map(|secret| secret.bound_to(stream)).collect()
     }
 
+    /// During a rotation, a short text that is the same on the nodes with the same two secrets. It depends on
+    /// both, so that it does not help to guess one of them.
+    pub(crate) fn rotation_fingerprint(&self) -> Option<String> {
+        let [current, next] = &self.secrets()[..] else { return None };
+        Some(hex::encode(&current.prove(&[b"rotation fingerprint", &next.to_file()])[..3]))
+    }
+
     /// Waits until `secret` is no longer accepted.
     pub(crate) async fn retired(&self, secret: &Secret) {
         until(&self.0.changed, || !self.0.secrets.lock().expect("not poisoned").contains(secret)).await;
     }
 
-    /// Reads both files again. Returns whether a rotation is in progress. After an error the keyring is
-    /// unchanged. Blocks.
-    pub(crate) fn reload(&self, env: &Env, identity: &Identity) -> io::Result<bool> {
+    /// Reads both files again. After an error the keyring is unchanged. Blocks.
+    pub(crate) fn reload(&self, env: &Env, identity: &Identity) -> io::Result<()> {
         let (dir, held) = (identity.dir(), self.secrets());
         // In this order a rename between the two reads cannot hide the next secret.
         let next = Secret::next_in(env, dir)?;
@@ -100,11 +106,10 @@ impl Keyring {
             (false, _) => {}
         }
         let secrets: Vec<Secret> = [current].into_iter().chain(next).collect();
-        let is_rotating = secrets.len() > 1;
         if secrets != held {
             *self.0.secrets.lock().expect("not poisoned") = secrets;
             self.0.changed.notify_waiters();
         }
-        Ok(is_rotating)
+        Ok(())
     }
 }

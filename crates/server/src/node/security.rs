@@ -8,8 +8,6 @@ use quorate_cluster::Cluster;
 use quorate_tls::Tls;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-const ROTATING: &str = "a rotation of the cluster secret is in progress: when every node reports this, \
-     rename cluster-secret.next to cluster-secret in each data directory";
 
 /// Checks once a second for the lifetime of the node.
 pub(crate) async fn monitor(cluster: Cluster, tls: Arc<Tls>) {
@@ -22,15 +20,22 @@ pub(crate) async fn monitor(cluster: Cluster, tls: Arc<Tls>) {
         let Ok(reloaded) = tokio::task::spawn_blocking(move || consensus.reload_secrets()).await else {
             return;
         };
-        let is_rotating = matches!(reloaded, Ok(true));
+        let rotation = reloaded.as_ref().ok().and_then(Option::as_deref).map(rotation_warning);
         let error = reloaded.err().map(|error| format!("cannot reload the cluster secret: {error}"));
         if let Some(error) = error.as_ref().filter(|_| error != logged) {
             tracing::warn!("{error}");
         }
         logged.clone_from(&error);
-        cluster.set_process_warning("secret", error.or_else(|| is_rotating.then(|| ROTATING.to_owned())));
+        cluster.set_process_warning("secret", error.or(rotation));
         quorate_env::sleep(INTERVAL).await;
     }
+}
+
+fn rotation_warning(fingerprint: &str) -> String {
+    format!(
+        "a rotation of the cluster secret is in progress, with the fingerprint {fingerprint}: when every \
+         node reports this fingerprint, rename cluster-secret.next to cluster-secret in each data directory"
+    )
 }
 
 fn failing_handshakes(cluster: &Cluster) -> Option<String> {
