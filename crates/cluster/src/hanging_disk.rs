@@ -11,6 +11,7 @@ use std::time::Duration;
 use quorate_env::Instant;
 use quorate_inject::inject;
 
+use crate::health::NodeFault;
 use crate::membership::Cluster;
 
 /// The time that a slow disk may need for a small fsync, including the period of `everysec`.
@@ -22,9 +23,12 @@ const SUSPECT_TIME: Duration = Duration::from_secs(5);
 /// The further time for each byte: a slow disk writes 10 MB/s.
 const NS_PER_BYTE: u64 = 100;
 
-const WARNING: &str = "the disk of this node hangs: an fsync of the log has not completed for several \
-     seconds. The node does not count as a copy of newer writes. See \
-     docs/operations/runbooks/disk-replacement.md";
+const FAULT: NodeFault = NodeFault {
+    topic: "hanging disk",
+    warning: "the disk of this node hangs: an fsync of the log has not completed for several seconds. The \
+         node does not count as a copy of newer writes. See docs/operations/runbooks/disk-replacement.md",
+    resolved: "the disk of this node completes its fsyncs again",
+};
 
 /// Follows the progress of the log's fsyncs.
 #[derive(Default)]
@@ -60,14 +64,8 @@ impl Cluster {
 
         let hangs = progress.hangs(self.consensus().log().unsynced(), Instant::now());
         self.health().set_disk_suspect(progress.is_suspect(Instant::now()));
-        if self.health().set_disk_hangs(hangs) == hangs {
-            return;
-        }
-        match hangs {
-            true => tracing::warn!("{WARNING}"),
-            false => tracing::info!("the disk of this node completes its fsyncs again"),
-        }
-        self.set_process_warning("hanging disk", hangs.then(|| WARNING.to_owned()));
+        self.health().set_disk_hangs(hangs);
+        self.report_fault(&FAULT, hangs);
     }
 }
 

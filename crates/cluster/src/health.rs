@@ -51,6 +51,15 @@ pub struct BackupState {
     pub oldest_ms: Option<u64>,
 }
 
+/// A fault of this node that lasts for a while, with the texts that report it.
+pub(crate) struct NodeFault {
+    /// The topic of the warning.
+    pub(crate) topic: &'static str,
+    pub(crate) warning: &'static str,
+    /// The log line when the fault has ended.
+    pub(crate) resolved: &'static str,
+}
+
 /// The lifecycle phase and warnings of a node.
 #[derive(Default)]
 pub(crate) struct Health {
@@ -100,18 +109,16 @@ impl Health {
         self.is_disk_suspect.store(is_suspect, Ordering::Relaxed);
     }
 
-    /// Returns the previous value.
-    pub(crate) fn set_disk_hangs(&self, hangs: bool) -> bool {
-        self.disk_hangs.swap(hangs, Ordering::Relaxed)
+    pub(crate) fn set_disk_hangs(&self, hangs: bool) {
+        self.disk_hangs.store(hangs, Ordering::Relaxed);
     }
 
     pub(crate) fn is_unreachable(&self) -> bool {
         self.is_unreachable.load(Ordering::Relaxed)
     }
 
-    /// Returns the previous value.
-    pub(crate) fn set_unreachable(&self, is_unreachable: bool) -> bool {
-        self.is_unreachable.swap(is_unreachable, Ordering::Relaxed)
+    pub(crate) fn set_unreachable(&self, is_unreachable: bool) {
+        self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
     }
 
     /// Whether the node has started and is not stopping.
@@ -419,6 +426,18 @@ impl Cluster {
             }
             None => warnings.remove(about),
         };
+    }
+
+    /// Logs the start or the end of a fault, and keeps its warning in the status while it lasts.
+    pub(crate) fn report_fault(&self, fault: &NodeFault, is_present: bool) {
+        let was_present =
+            self.health().process_warnings.lock().expect("not poisoned").contains_key(fault.topic);
+        match (was_present, is_present) {
+            (false, true) => tracing::warn!("{}", fault.warning),
+            (true, false) => tracing::info!("{}", fault.resolved),
+            _ => return,
+        }
+        self.set_process_warning(fault.topic, is_present.then(|| fault.warning.to_owned()));
     }
 
     /// Sets what [`Self::lacks_keys`] returns. Called when the replicated settings change.

@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use quorate_env::Instant;
+use quorate_inject::inject;
 
+use crate::health::NodeFault;
 use crate::membership::Cluster;
 
 /// A member that can call this node does so more often: it probes all members, and reads from its leader.
@@ -15,12 +17,18 @@ pub(crate) const CALL_GAP_MAX: Duration = Duration::from_secs(3);
 /// After a partition, the two directions do not recover at the same moment.
 const CONFIRM_TIME: Duration = Duration::from_secs(3);
 
-const WARNING: &str = "the other voters answer this node, but do not reach it: check the firewall of its bus \
-     port, and its announced address";
+const FAULT: NodeFault = NodeFault {
+    topic: "one-way partition",
+    warning: "the other voters answer this node, but do not reach it: check the firewall of its bus port, \
+         and its announced address",
+    resolved: "the other voters reach this node again",
+};
 
 impl Cluster {
     /// Updates the warning, and the willingness of this node to lead. `since` is when the condition began.
     pub(crate) fn check_incoming_calls(&self, since: &mut Option<Instant>) {
+        inject!(UnreachableNodeKeepsLeading => return);
+
         let (consensus, liveness) = (self.consensus(), self.liveness());
         let voters = consensus.view().voters;
         let only_answers = |id: &&u64| {
@@ -31,13 +39,7 @@ impl Cluster {
         *since = are_majority.then(|| since.unwrap_or_else(Instant::now));
 
         let is_unreachable = since.is_some_and(|since| since.elapsed() > CONFIRM_TIME);
-        if self.health().set_unreachable(is_unreachable) == is_unreachable {
-            return;
-        }
-        match is_unreachable {
-            true => tracing::warn!("{WARNING}"),
-            false => tracing::info!("the other voters reach this node again"),
-        }
-        self.set_process_warning("one-way partition", is_unreachable.then(|| WARNING.to_owned()));
+        self.health().set_unreachable(is_unreachable);
+        self.report_fault(&FAULT, is_unreachable);
     }
 }

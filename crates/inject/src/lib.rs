@@ -91,6 +91,10 @@ bugs! {
     StalledDiskKeepsQuorum,
     /// A leader whose disk hangs keeps leading.
     HangingDiskKeepsLeading,
+    /// A leader that the other voters cannot call keeps leading, because they answer its heartbeats.
+    UnreachableNodeKeepsLeading,
+    /// A leader whose entries reach no majority keeps leading, because its heartbeats do.
+    StalledReplicationKeepsQuorum,
     /// A snapshot is renamed to its final name before the log entries it covers are durable.
     SnapshotBeforeLog,
     /// A snapshot found at startup is assumed durable, although the previous process may have died before it
@@ -575,6 +579,8 @@ ExpiryInvalidatedLate,
     UserKnownByName,
     /// A disabled ACL user can authenticate.
     DisabledUserAuthenticates,
+    /// A node that lags forwards the commands of a new login, although it may have missed its revocation.
+    ProvisionalLoginIsTrusted,
     /// A node skips an eviction from the log if the key was recently used on that node (R12).
     EvictionDecidedLocally,
     /// A node reports ready whenever it knows a leader, even itself, whether or not other nodes respond

@@ -46,6 +46,10 @@ pub(crate) struct NetworkState {
     default_link: Link,
     links: BTreeMap<(NodeId, NodeId), Link>,
     blocked: BTreeSet<(NodeId, NodeId)>,
+    /// The pairs of client and server whose connections are blocked.
+    blocked_calls: BTreeSet<(NodeId, NodeId)>,
+    /// The largest data segment that passes from one node to another.
+    segment_bytes_max: BTreeMap<(NodeId, NodeId), usize>,
     capacity: usize,
     connect_timeout: u64,
     /// The number of writes to sockets, by node.
@@ -139,6 +143,8 @@ impl NetworkState {
             default_link: options.link.clone(),
             links: BTreeMap::new(),
             blocked: BTreeSet::new(),
+            blocked_calls: BTreeSet::new(),
+            segment_bytes_max: BTreeMap::new(),
             writes: BTreeMap::new(),
             capacity: options.stream_capacity,
             connect_timeout: nanos(options.connect_timeout),
@@ -380,7 +386,10 @@ impl NetworkState {
     pub(crate) fn deliver(&mut self, timeline: &mut Timeline, id: u64, from: usize, effects: &mut Effects) {
         let Some(connection) = self.connections.get(&id) else { return };
         let way = (connection.ends[from].node, connection.ends[1 - from].node);
-        let free = !self.blocked.contains(&way) && self.host(way.0).on && self.host(way.1).on;
+        let call = (connection.ends[0].node, connection.ends[1].node);
+        let is_blocked = self.blocked.contains(&way) || self.blocked_calls.contains(&call);
+        let free = !is_blocked && self.host(way.0).on && self.host(way.1).on;
+        let bytes_max = self.segment_bytes_max.get(&way).copied().unwrap_or(usize::MAX);
         let Some(end) = self.end_mut(id, from) else { return };
         end.stalled = !free && !end.outgoing.is_empty();
         while free
@@ -388,6 +397,11 @@ impl NetworkState {
             && end.outgoing.front().is_some_and(|first| first.arrives <= timeline.now())
             && let Some(first) = end.outgoing.pop_front()
         {
+            if matches!(&first.segment, Segment::Data(bytes) if bytes.len() > bytes_max) {
+                end.outgoing.push_front(first);
+                end.stalled = true;
+                break;
+            }
             self.arrive(timeline, id, 1 - from, first.segment, effects);
         }
         self.remove_if_closed(id);
@@ -655,6 +669,18 @@ impl NetworkFaults {
         self.with(|network, _| network.blocked.insert((from, to)));
     }
 
+    /// Blocks the connections that `client` has opened or opens to `server`, as a firewall on the server's
+    /// port does. Those that `server` opens are not affected.
+    pub fn block_calls(&self, client: NodeId, server: NodeId) {
+        self.with(|network, _| network.blocked_calls.insert((client, server)));
+    }
+
+    /// Stalls each stream from `from` to `to` at its first segment of more than `bytes_max`, as a path does
+    /// that drops large packets.
+    pub fn block_large_segments(&self, from: NodeId, to: NodeId, bytes_max: usize) {
+        self.with(|network, _| network.segment_bytes_max.insert((from, to), bytes_max));
+    }
+
     /// Undoes [`block`](Self::block).
     pub fn unblock(&self, from: NodeId, to: NodeId) {
         self.with(|network, timeline| {
@@ -684,6 +710,8 @@ impl NetworkFaults {
     pub fn heal(&self) {
         self.with(|network, timeline| {
             network.blocked.clear();
+            network.blocked_calls.clear();
+            network.segment_bytes_max.clear();
             network.resume(timeline);
         });
     }

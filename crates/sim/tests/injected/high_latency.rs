@@ -63,6 +63,42 @@ fn leader_with_a_stalled_disk(seed: u64) -> Vec<Violation> {
     lab.write_on_each(&[a, b], "r")
 }
 
+/// A firewall blocks the calls of the followers to the leader. They still answer its heartbeats.
+fn leader_behind_a_firewall(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default());
+    let [leader, a, b] = lab.roles()[..] else { unreachable!("three nodes") };
+    for follower in [a, b] {
+        let (client, server) = (lab.c.machine(follower), lab.c.machine(leader));
+        lab.c.world().network().block_calls(client, server);
+    }
+    replaced_by_one_of(lab, &[a, b])
+}
+
+/// The paths from the leader pass its heartbeats, but not a large entry.
+fn leader_whose_entries_are_dropped(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default());
+    let [leader, a, b] = lab.roles()[..] else { unreachable!("three nodes") };
+    for follower in [a, b] {
+        let (from, to) = (lab.c.machine(leader), lab.c.machine(follower));
+        lab.c.world().network().block_large_segments(from, to, 10_000);
+    }
+
+    let line = lab.connect(leader);
+    lab.padding = 60_000;
+    assert!(!lab.write(line, "large"));
+    lab.padding = 0;
+    replaced_by_one_of(lab, &[a, b])
+}
+
+/// Checks that one of these followers becomes the leader, and that all of them accept writes.
+fn replaced_by_one_of(mut lab: Lab, followers: &[usize]) -> Vec<Violation> {
+    if !lab.run_until(|c| c.leader().is_some_and(|leader| followers.contains(&leader)), 30 * SECOND) {
+        let what = format!("no follower replaces the leader{}", lab.c.describe());
+        return vec![Violation { promise: Promise::Heals, what }];
+    }
+    lab.write_on_each(followers, "r")
+}
+
 /// The vote of the leader would need an fsync, so no successor could be elected.
 #[test]
 fn a_leader_with_a_stalled_disk_stays_while_another_voter_is_down() {
@@ -175,6 +211,8 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::TimeoutsAreFixed, far_apart, 1),
     (Bug::HeartbeatsWithoutQuorum, heard_by_one, 1),
     (Bug::HangingDiskKeepsLeading, leader_with_a_stalled_disk, 1),
+    (Bug::UnreachableNodeKeepsLeading, leader_behind_a_firewall, 1),
+    (Bug::StalledReplicationKeepsQuorum, leader_whose_entries_are_dropped, 1),
     (Bug::StalledDiskKeepsQuorum, quorum_with_a_stalled_disk, 1),
     (Bug::HeartbeatWaitsForLargeWrite, |seed| large_write(seed, Settings::default()), 1),
 ];

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use quorate_inject::inject;
+
 use super::{NS_PER_BYTE, STALL_TIMEOUT};
 use crate::types::NodeId;
 
@@ -31,6 +33,8 @@ impl AppendTimeouts {
     /// Whether the entries for a follower keep timing out. Its heartbeats may still succeed, as on a path
     /// that drops large packets.
     pub(crate) fn is_stalled(&self, follower: NodeId) -> bool {
+        inject!(StalledReplicationKeepsQuorum => return false);
+
         let timeout = self.0.lock().expect("not poisoned").get(&follower).and_then(Weak::upgrade);
         timeout.is_some_and(|timeout| timeout.stalls.load(Ordering::Relaxed) >= STALLS_MAX)
     }
