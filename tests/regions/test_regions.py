@@ -133,6 +133,24 @@ def test_an_arbiter_lets_the_standby_take_over_and_fences_the_primary(make_clust
     eventually(lambda: east.call("GET", "k") == b"new", "east restarts by itself and follows")
 
 
+@pytest.mark.extended
+def test_a_standby_warns_of_an_outdated_arbiter_password(make_cluster):
+    arbiter = make_cluster().add()
+    arbiter.wait_answers()
+    arbiter.call("ACL", "SETUSER", "shop", "on", ">old", ">new", "~*", "+@all")
+    cluster = make_cluster(["region-arbiter-user=shop", "region-arbiter-password=old"])
+    (east,), (west,) = start_regions(cluster, 1, "--region-arbiter", f"{arbiter.host}:{arbiter.port}")
+    east.call("CONFIG", "SET", "region-arbiter-password", "new")
+    arbiter.call("ACL", "SETUSER", "shop", "<old")
+
+    def warns():
+        return "the arbiter refuses the login" in str(west.call("QUORATE", "STATUS"))
+
+    eventually(warns, "the standby warns", timeout=60)
+    west.call("CONFIG", "SET", "region-arbiter-password", "new")
+    eventually(lambda: not warns(), "the warning ends", timeout=60)
+
+
 def test_an_existing_cluster_gets_a_standby_and_refuses_mistakes(make_cluster):
     cluster = make_cluster(["shard-logs=shared"]).start(1)
     (east,) = cluster.nodes
@@ -217,3 +235,20 @@ def test_a_cluster_client_of_the_standby_does_not_forget_it(make_cluster):
         order(west, "TAKEOVER", "east")
         west.wait_answers()
         assert client.get("k") == b"1"
+
+
+@pytest.mark.extended
+def test_a_switchover_does_not_depend_on_a_drained_node(make_cluster):
+    cluster = make_cluster(["shard-logs=shared"])
+    for name in ("east", "west", "west"):
+        cluster.add("--region", name).wait_answers()
+    east, first, second = cluster.nodes
+    for node in (first, second):
+        east.call("QUORATE", "NODE", "DRAIN", node.number, timeout=60)
+    refused(east, "only 0 of the 2 data nodes of west are not drained", "QUORATE", "REGION", "SWITCH", "west")
+
+    east.call("QUORATE", "NODE", "RESUME", second.number)
+    order(east, "SWITCH", "west")
+    assert east.roles()[second.number] == "leader"
+    first.kill()
+    assert second.call("SET", "served", 1) == "OK"

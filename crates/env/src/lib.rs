@@ -32,7 +32,8 @@ pub use clock::{Elapsed, Instant, Sleep, Timeout, sleep, sleep_until, timeout, t
 pub use disk::{Completion, Disk, Op, Queue, Space};
 pub use io_threads::{IoTask, IoThreads};
 pub use net::{
-    BoxFuture, Duplex, Keepalive, ListenOptions, Listener, LocalBoxFuture, Network, Stream, TlsPeer,
+    BoxFuture, ConnectOptions, Duplex, Keepalive, ListenOptions, Listener, LocalBoxFuture, NameLookup,
+    Network, Stream, TlsPeer,
 };
 pub use random::Random;
 

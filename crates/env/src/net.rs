@@ -72,6 +72,36 @@ impl Keepalive {
     }
 }
 
+/// Which addresses of a host name a connection may use if the lookup is slow. An outdated address may belong
+/// to another server by now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum NameLookup {
+    /// The connection waits for a lookup of its own.
+    #[default]
+    Fresh,
+    /// The result of a lookup that has just succeeded, as from a DNS cache.
+    Recent,
+    /// The last result, however old. The caller must verify who answers.
+    LastKnown,
+}
+
+/// Options of an outgoing connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ConnectOptions {
+    /// How to detect that the peer has vanished.
+    pub keepalive: Keepalive,
+    /// How old the address of a host name may be.
+    pub lookup: NameLookup,
+}
+
+impl ConnectOptions {
+    /// For a caller that verifies who answers, and so may use an outdated address.
+    #[must_use]
+    pub fn to_verified_peer(keepalive: Keepalive) -> Self {
+        Self { keepalive, lookup: NameLookup::LastKnown }
+    }
+}
+
 /// Options of a listening socket.
 #[derive(Clone)]
 pub struct ListenOptions {
@@ -156,20 +186,30 @@ pub trait Network: Send + Sync {
         self.listen_with(addr, options)
     }
 
-    /// Like [`connect_with`](Self::connect_with), to the cluster bus of another node.
+    /// Like [`connect_with`](Self::connect_with), to the cluster bus of another node. The handshake of the
+    /// bus verifies the peer.
     fn connect_node<'a>(&'a self, addr: &'a str, keepalive: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
-        self.connect_with(addr, keepalive)
+        self.connect_with(addr, ConnectOptions::to_verified_peer(keepalive))
     }
 
-    /// Like [`connect`](Self::connect), to the TLS port of a server. Only a network with TLS supports it.
-    fn connect_tls<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        let _ = addr;
+    /// Like [`connect_with`](Self::connect_with), to the TLS port of a server. Only a network with TLS
+    /// supports it.
+    fn connect_tls<'a>(
+        &'a self,
+        addr: &'a str,
+        options: ConnectOptions,
+    ) -> BoxFuture<'a, io::Result<Stream>> {
+        let _ = (addr, options);
         Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
     }
 
-    /// Like [`connect`](Self::connect), with TCP keepalive. A simulated network ignores the settings.
-    fn connect_with<'a>(&'a self, addr: &'a str, keepalive: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
-        let _ = keepalive;
+    /// Like [`connect`](Self::connect), with options. A simulated network ignores them.
+    fn connect_with<'a>(
+        &'a self,
+        addr: &'a str,
+        options: ConnectOptions,
+    ) -> BoxFuture<'a, io::Result<Stream>> {
+        let _ = options;
         self.connect(addr)
     }
 }

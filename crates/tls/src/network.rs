@@ -11,7 +11,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use quorate_env::{
-    BoxFuture, Duplex, Instant, Keepalive, ListenOptions, Listener, Network, Stream, TlsPeer, timeout,
+    BoxFuture, ConnectOptions, Duplex, Instant, Keepalive, ListenOptions, Listener, Network, Stream, TlsPeer,
+    timeout,
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::JoinSet;
@@ -26,8 +27,6 @@ const HANDSHAKES_MAX: usize = 1024;
 /// How long to use plaintext with a node that did not speak TLS. TLS is then tried again, because the node
 /// may have restarted and require it.
 const TLS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// A proxy closes a connection within this time if its backend refuses it.
-const PROXY_CLOSE_TIME: Duration = Duration::from_millis(200);
 /// Distinguishes TLS from a plaintext bus handshake. A TLS handshake record begins with this byte.
 const HANDSHAKE: u8 = 0x16;
 /// This bit of the fourth byte is set in a plaintext bus handshake, and never in a TLS record.
@@ -78,7 +77,8 @@ impl TlsNetwork {
 
     async fn dial_node(&self, addr: &str, watch: Keepalive) -> io::Result<Stream> {
         let encryption = BusTlsMode::of(&self.tls.parameters);
-        let stream = self.plain.connect_with(addr, watch).await?;
+        let options = ConnectOptions::to_verified_peer(watch);
+        let stream = self.plain.connect_with(addr, options).await?;
         if encryption == BusTlsMode::Off || encryption == BusTlsMode::Both && self.is_known_as_plain(addr) {
             return Ok(stream);
         }
@@ -86,25 +86,15 @@ impl TlsNetwork {
             Err(error) if encryption == BusTlsMode::Both => {
                 // A node that is stopping also aborts the handshake. So it counts as plaintext only if it
                 // accepts a new connection.
-                self.plain.connect_with(addr, watch).await.inspect(|_| self.mark_plain(addr, &error))
+                self.plain.connect_with(addr, options).await.inspect(|_| self.mark_plain(addr, &error))
             }
-            // A node without TLS closes the connection, and may be serving.
-            Err(error) if cause::is_closed(&error) && self.awaits_greeting(addr, watch).await => {
-                Err(dial_failure(addr, &error, CA_FILE))
-            }
-            // A proxy in front of a dead node closes the connection too, so this is no refusal.
+            // A node without TLS closes the connection, but so does a proxy in front of a dead node. A caller
+            // that must know the difference sends a probe.
             Err(error) if cause::is_closed(&error) || error.kind() == io::ErrorKind::TimedOut => {
                 Err(io::Error::new(io::ErrorKind::ConnectionAborted, dial_failure(addr, &error, CA_FILE)))
             }
             connected => connected.map_err(|error| dial_failure(addr, &error, CA_FILE)),
         }
-    }
-
-    /// Whether a new connection stays open while nothing is sent. A node waits for its caller, and a proxy
-    /// closes the connection as soon as it has found its node dead.
-    async fn awaits_greeting(&self, addr: &str, watch: Keepalive) -> bool {
-        let Ok(mut stream) = self.plain.connect_with(addr, watch).await else { return false };
-        timeout(PROXY_CLOSE_TIME, stream.read_u8()).await.is_err()
     }
 
     async fn listen(
@@ -167,13 +157,21 @@ impl Network for TlsNetwork {
         Box::pin(self.listen(addr, options, PeerKind::Node))
     }
 
-    fn connect_with<'a>(&'a self, addr: &'a str, watch: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
-        self.plain.connect_with(addr, watch)
+    fn connect_with<'a>(
+        &'a self,
+        addr: &'a str,
+        options: ConnectOptions,
+    ) -> BoxFuture<'a, io::Result<Stream>> {
+        self.plain.connect_with(addr, options)
     }
 
-    fn connect_tls<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
+    fn connect_tls<'a>(
+        &'a self,
+        addr: &'a str,
+        options: ConnectOptions,
+    ) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
-            let stream = self.plain.connect(addr).await?;
+            let stream = self.plain.connect_with(addr, options).await?;
             self.tls.connect(stream, addr).await.map_err(|error| dial_failure(addr, &error, CA_FILE))
         })
     }

@@ -14,7 +14,7 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
-use quorate_env::{Instant, clock, timeout};
+use quorate_env::{ConnectOptions, Instant, NameLookup, clock, timeout};
 use quorate_inject::{Bug, inject, is_injected};
 use quorate_keyspace::embed_lua;
 use quorate_replica::{NodeId, RaftView};
@@ -22,6 +22,7 @@ use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{LEASE, names};
+use crate::health::NodeFault;
 use crate::membership::{Cluster, Inner};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,6 +37,16 @@ const LONG_SILENCE: Duration = Duration::from_secs(60);
 const LONG_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a recovery waits for the lease of a lost leader, which renews it until it misses its majority.
 const RECOVERY_WAIT_MAX: Duration = LEASE.saturating_add(Duration::from_secs(2));
+
+/// How often each node checks that the arbiter accepts its login.
+const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+const LOGIN_REFUSED: NodeFault = NodeFault {
+    topic: "arbiter login",
+    warning: "the arbiter refuses the login of this node, which can therefore neither take over nor renew \
+         the lease: check region-arbiter-user, region-arbiter-password and the permissions of that user",
+    resolved: "the arbiter accepts the login of this node again",
+};
 
 /// Renews the lease.
 const RENEW: &[u8] = embed_lua!(Lines, "arbiter/renew.lua");
@@ -83,6 +94,27 @@ fn no_answer(why: String) -> String {
 }
 
 impl Cluster {
+    /// Warns while the arbiter refuses this node's login. Only the leader uses the arbiter all the time, so
+    /// the others would find out during a failure. Runs as long as the node.
+    pub(super) async fn check_arbiter_login(self) {
+        loop {
+            clock::sleep(LOGIN_CHECK_INTERVAL).await;
+            if !self.has_two_regions() {
+                self.report_fault(&LOGIN_REFUSED, false);
+                continue;
+            }
+
+            match self.inner.run_at_arbiter(STORED, &[]).await {
+                Ok(_) => self.report_fault(&LOGIN_REFUSED, false),
+                Err(why) if ["WRONGPASS", "NOAUTH", "NOPERM"].iter().any(|code| why.starts_with(code)) => {
+                    self.report_fault(&LOGIN_REFUSED, true);
+                }
+                // The leader reports an arbiter that does not answer.
+                Err(_) => {}
+            }
+        }
+    }
+
     /// Watches the lease at the arbiter while the leader is silent. Runs as long as the node.
     pub(super) async fn watch_lease_when_silent(self) {
         loop {
@@ -252,9 +284,11 @@ impl Inner {
     /// Sends a request, and returns the last of its `replies`. An error reply is an error.
     async fn exchange(&self, addr: &str, request: &[u8], mut replies: usize) -> io::Result<Value> {
         let net = &self.regions.env.net;
+        // Another server at an old address could grant leases, even with a certificate of the same CA.
+        let options = ConnectOptions { lookup: NameLookup::Recent, ..ConnectOptions::default() };
         let mut stream = match addr.strip_prefix("rediss://") {
-            Some(addr) => net.connect_tls(addr).await?,
-            None => net.connect(addr).await?,
+            Some(addr) => net.connect_tls(addr, options).await?,
+            None => net.connect_with(addr, options).await?,
         };
         stream.write_all(request).await?;
         stream.flush().await?;

@@ -327,6 +327,7 @@ impl Cluster {
             self.consensus().set_region_lease(Some(Instant::now()));
             tokio::spawn(self.clone().watch_lease_when_silent());
             tokio::spawn(self.clone().take_over_when_silent());
+            tokio::spawn(self.clone().check_arbiter_login());
         }
         tokio::spawn(self.clone().monitor_regions());
     }

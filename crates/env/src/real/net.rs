@@ -1,19 +1,30 @@
 //! TCP through tokio.
 #![allow(clippy::disallowed_types, reason = "the real env implements sockets")]
 
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::path::Path;
+use std::task::Poll;
 use std::time::Duration;
 
 use rustix::net::sockopt;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 
-use crate::net::{BoxFuture, Duplex, Keepalive, ListenOptions, Listener, Network, Stream};
+use super::resolver;
+use crate::net::{
+    BoxFuture, ConnectOptions, Duplex, Keepalive, ListenOptions, Listener, NameLookup, Network, Stream,
+};
+use crate::timeout;
 
 /// The largest keepalive idle time that Linux accepts, in seconds (MAX_TCP_KEEPIDLE).
 const IDLE_MAX: u64 = 32_767;
+/// How long the result of a lookup counts as [`NameLookup::Recent`]. It must last until the next lookup has
+/// ended, which takes 5 s for each search domain if the first name server is down.
+const RECENT_AGE_MAX: Duration = Duration::from_secs(60);
+/// The next address of a name is tried after this time. Some callers allow only 500 ms for a request.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 
 impl Duplex for TcpStream {
     fn reregister(&mut self) -> io::Result<()> {
@@ -34,7 +45,7 @@ impl Network for RealNetwork {
     }
 
     fn connect<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        self.connect_with(addr, Keepalive::default())
+        self.connect_with(addr, ConnectOptions::default())
     }
 
     fn listen_with(
@@ -62,10 +73,14 @@ impl Network for RealNetwork {
         })
     }
 
-    fn connect_with<'a>(&'a self, addr: &'a str, keepalive: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
+    fn connect_with<'a>(
+        &'a self,
+        addr: &'a str,
+        options: ConnectOptions,
+    ) -> BoxFuture<'a, io::Result<Stream>> {
         Box::pin(async move {
             let stream =
-                connect(addr, keepalive).await.map_err(|error| with_context("connect to", addr, error))?;
+                connect(addr, options).await.map_err(|error| with_context("connect to", addr, error))?;
             Ok(Box::new(stream) as Stream)
         })
     }
@@ -119,15 +134,52 @@ pub fn listen_on(socket: TcpSocket, options: ListenOptions) -> io::Result<Box<dy
     Ok(Box::new(RealListener { listener: socket.listen(options.backlog)?, options }))
 }
 
-async fn connect(addr: &str, keepalive: Keepalive) -> io::Result<TcpStream> {
-    // Connections with keepalive lead to other nodes, and check who answers. An outdated address would be
-    // dangerous for the others, such as that of MIGRATE.
-    let stream = match keepalive.idle > Duration::ZERO {
-        true => TcpStream::connect(&*super::resolver::SYSTEM.resolve(addr).await?).await?,
-        false => TcpStream::connect(addr).await?,
+async fn connect(addr: &str, options: ConnectOptions) -> io::Result<TcpStream> {
+    let addrs = match options.lookup {
+        NameLookup::Fresh => lookup_host(addr).await?.collect(),
+        NameLookup::Recent => resolver::SYSTEM.resolve(addr, RECENT_AGE_MAX).await?,
+        NameLookup::LastKnown => resolver::SYSTEM.resolve(addr, Duration::MAX).await?,
     };
-    set_socket_options(&stream, keepalive)?;
+    let stream = connect_to_any(addrs, TcpStream::connect).await?;
+    set_socket_options(&stream, options.keepalive)?;
     Ok(stream)
+}
+
+/// Returns the first connection that succeeds, or the last error. The next attempt starts after a failure or
+/// a short delay, while the earlier ones continue, so that a silent address hides no other (RFC 8305).
+async fn connect_to_any<T, F: Future<Output = io::Result<T>>>(
+    addrs: Vec<SocketAddr>,
+    attempt: impl Fn(SocketAddr) -> F,
+) -> io::Result<T> {
+    let mut untried = addrs.into_iter();
+    let mut attempts = Vec::new();
+    let mut last_error = None;
+    loop {
+        attempts.extend(untried.next().map(|addr| Box::pin(attempt(addr))));
+        if attempts.is_empty() {
+            let no_address = || io::Error::new(io::ErrorKind::InvalidInput, "the name has no address");
+            return Err(last_error.unwrap_or_else(no_address));
+        }
+
+        let next_result = poll_fn(|cx| {
+            for index in 0..attempts.len() {
+                if let Poll::Ready(result) = attempts[index].as_mut().poll(cx) {
+                    drop(attempts.remove(index));
+                    return Poll::Ready(result);
+                }
+            }
+            Poll::Pending
+        });
+        let result = match untried.len() {
+            0 => Ok(next_result.await),
+            _ => timeout(ATTEMPT_DELAY, next_result).await,
+        };
+        match result {
+            Ok(Ok(connection)) => return Ok(connection),
+            Ok(Err(error)) => last_error = Some(error),
+            Err(_) => {}
+        }
+    }
 }
 
 /// Converts an IPv4-mapped IPv6 address to IPv4, so that loopback checks and per-address limits see the same
@@ -181,13 +233,40 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_silent_address_hides_no_other() {
+        const SILENT: u16 = 1;
+        const CLOSED: u16 = 2;
+        const SLOW: u16 = 3;
+        const OPEN: u16 = 4;
+        let attempt = |addr: SocketAddr| async move {
+            match addr.port() {
+                SILENT => std::future::pending().await,
+                CLOSED => return Err(io::ErrorKind::ConnectionRefused.into()),
+                SLOW => crate::sleep(2 * ATTEMPT_DELAY).await,
+                _ => {}
+            }
+            io::Result::Ok(addr.port())
+        };
+        let connect = async |ports: &[u16]| {
+            let addrs = ports.iter().map(|port| SocketAddr::from(([127, 0, 0, 1], *port))).collect();
+            connect_to_any(addrs, attempt).await.map_err(|error| error.kind())
+        };
+
+        assert_eq!(connect(&[SILENT, CLOSED, OPEN]).await, Ok(OPEN));
+        assert_eq!(connect(&[SLOW, SILENT, CLOSED]).await, Ok(SLOW));
+        assert_eq!(connect(&[OPEN, SLOW]).await, Ok(OPEN));
+        assert_eq!(connect(&[CLOSED, CLOSED]).await, Err(io::ErrorKind::ConnectionRefused));
+        assert_eq!(connect(&[]).await, Err(io::ErrorKind::InvalidInput));
+    }
+
+    #[tokio::test]
     async fn ipv4_peers_of_an_ipv6_socket_have_ipv4_addresses() {
         let Ok(listener) = listen("[::]:0".parse().unwrap(), ListenOptions::default()) else {
             return; // A machine without IPv6.
         };
         let port = listener.local_addr().unwrap().port();
         for ip in ["127.0.0.1", "[::1]"] {
-            let calling = connect(&format!("{ip}:{port}"), Keepalive::default()).await.unwrap();
+            let calling = connect(&format!("{ip}:{port}"), ConnectOptions::default()).await.unwrap();
             let (_, from) = listener.next().await.unwrap();
             assert_eq!(from, calling.local_addr().unwrap());
             assert!(from.ip().is_loopback(), "{from}");
@@ -204,14 +283,14 @@ mod tests {
             listen("127.0.0.1:0".parse().unwrap(), ListenOptions { backlog: 5, keepalive }).unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let bus = Keepalive { user_timeout: 3 * SECOND, ..Keepalive::after(SECOND) };
-        let calling = connect(&addr, bus).await.unwrap();
+        let calling = connect(&addr, ConnectOptions::to_verified_peer(bus)).await.unwrap();
         assert_eq!(socket_options(&calling), (true, SECOND, SECOND, 3, 3000));
         let (accepted, _) = listener.next().await.unwrap();
         assert_eq!(socket_options(&accepted), (true, 300 * SECOND, 100 * SECOND, 3, 0));
         // A new value applies only to later connections, and is clamped to the kernel's maximum.
         for (seconds, shows) in [(0, false), (u64::from(u32::MAX), true)] {
             idle.store(seconds, Ordering::Relaxed);
-            let plain = connect(&addr, Keepalive::default()).await.unwrap();
+            let plain = connect(&addr, ConnectOptions::default()).await.unwrap();
             assert!(!socket_options(&plain).0);
             assert_eq!(socket_options(&listener.next().await.unwrap().0).0, shows);
         }

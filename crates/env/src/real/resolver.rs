@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use crate::Instant;
+
 /// If a lookup takes longer than this, the caller gets the result of the last one that has succeeded.
 const STALE_AFTER: Duration = Duration::from_millis(250);
 /// The cache is cleared when it has this many names.
@@ -26,6 +28,8 @@ struct Name {
     is_pending: bool,
     /// The result of the last lookup that has succeeded.
     addrs: Vec<SocketAddr>,
+    /// When that lookup has ended.
+    found_at: Option<Instant>,
     /// The error of the last lookup, if it has failed.
     error: Option<Arc<io::Error>>,
 }
@@ -41,14 +45,14 @@ impl Resolver {
         Self { lookup, names: Mutex::new(BTreeMap::new()) }
     }
 
-    /// The addresses of `HOST:PORT`.
-    pub(super) async fn resolve(&self, addr: &str) -> io::Result<Vec<SocketAddr>> {
+    /// The addresses of `HOST:PORT`. If the lookup is slow, an earlier result younger than `age_max` will do.
+    pub(super) async fn resolve(&self, addr: &str, age_max: Duration) -> io::Result<Vec<SocketAddr>> {
         if let Ok(literal) = addr.parse() {
             return Ok(vec![literal]);
         }
 
         let mut name = self.start_lookup(addr)?;
-        let has_stale = !name.borrow().addrs.is_empty();
+        let has_stale = name.borrow().found_at.is_some_and(|at| at.elapsed() < age_max);
         tokio::select! {
             biased;
             _ = name.wait_for(|name| !name.is_pending) => {}
@@ -56,7 +60,7 @@ impl Resolver {
         }
 
         let name = name.borrow();
-        match name.error.as_ref().filter(|_| !name.is_pending || name.addrs.is_empty()) {
+        match name.error.as_ref().filter(|_| !name.is_pending || !has_stale) {
             Some(error) => Err(io::Error::new(error.kind(), error.clone())),
             None => Ok(name.addrs.clone()),
         }
@@ -79,6 +83,9 @@ impl Resolver {
             let found = lookup(&addr);
             result.send_modify(|name| {
                 name.is_pending = false;
+                if found.is_ok() {
+                    name.found_at = Some(Instant::now());
+                }
                 name.error = found.map(|addrs| name.addrs = addrs).err().map(Arc::new);
             });
         };
@@ -105,7 +112,7 @@ mod tests {
             Ok(port @ 1..) => Ok(vec![SocketAddr::from(([127, 0, 0, 1], port))]),
             _ => Err(io::ErrorKind::NotFound.into()),
         });
-        let port = async || resolver.resolve("db:1").await.map(|addrs| addrs[0].port());
+        let port = async || resolver.resolve("db:1", Duration::MAX).await.map(|addrs| addrs[0].port());
         let answer = async |port| {
             let mut name = resolver.names.lock().unwrap()["db:1"].subscribe();
             answers.send(port).unwrap();
@@ -119,5 +126,11 @@ mod tests {
         assert_eq!(port().await.unwrap(), 2);
         answer(0).await;
         assert_eq!(port().await.unwrap(), 2, "a slow failure keeps the address");
+
+        let recent = resolver.resolve("db:1", Duration::ZERO);
+        assert!(
+            tokio::time::timeout(Duration::from_secs(4), recent).await.is_err(),
+            "the address is too old"
+        );
     }
 }

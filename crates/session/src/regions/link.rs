@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::select_ok;
 use futures_util::{FutureExt, TryFutureExt};
-use quorate_env::{Keepalive, Stream, timeout};
+use quorate_env::{ConnectOptions, Keepalive, Stream, timeout};
 use quorate_keyspace::CommandError;
 use quorate_keyspace::regions::RegionId;
 use quorate_replica::Secret;
@@ -135,13 +135,10 @@ impl Link {
     async fn connect_to(node: &Node, addr: &str) -> io::Result<Self> {
         let (text, own) = (node.config.region_secret(), nonce(node));
         let secret = parse_secret(node, &text)?;
+        let options = ConnectOptions::to_verified_peer(Keepalive::after(KEEPALIVE));
         let stream = match addr.strip_prefix("rediss://") {
-            Some(addr) => node.network.connect_tls(addr).await?,
-            None => {
-                node.network
-                    .connect_with(addr.trim_start_matches("redis://"), Keepalive::after(KEEPALIVE))
-                    .await?
-            }
+            Some(addr) => node.network.connect_tls(addr, options).await?,
+            None => node.network.connect_with(addr.trim_start_matches("redis://"), options).await?,
         };
         // Until the other end has proved the secret, it may send little.
         let decoder = ValueDecoder::new(ValueLimits {

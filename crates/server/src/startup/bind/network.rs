@@ -10,7 +10,7 @@ use std::task::Poll;
 
 use anyhow::Context;
 use nix::unistd::Group;
-use quorate_env::{BoxFuture, Keepalive, ListenOptions, Listener, Network, Stream, real};
+use quorate_env::{BoxFuture, ConnectOptions, ListenOptions, Listener, Network, Stream, real};
 
 use super::{Bind, cannot_listen};
 
@@ -90,8 +90,12 @@ impl Network for BoundNetwork {
         self.inner.connect(addr)
     }
 
-    fn connect_with<'a>(&'a self, addr: &'a str, watch: Keepalive) -> BoxFuture<'a, io::Result<Stream>> {
-        self.inner.connect_with(addr, watch)
+    fn connect_with<'a>(
+        &'a self,
+        addr: &'a str,
+        options: ConnectOptions,
+    ) -> BoxFuture<'a, io::Result<Stream>> {
+        self.inner.connect_with(addr, options)
     }
 }
 

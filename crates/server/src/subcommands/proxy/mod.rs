@@ -15,7 +15,7 @@ use quorate_admin::http::{self, Endpoints, HttpResponse, build_response, text};
 use quorate_admin::metrics::proxy;
 use quorate_client::login::{Login, LoginOptions};
 use quorate_cluster::config::{ClientCertMode, Config};
-use quorate_env::{Budget, Instant, Keepalive, ListenOptions, Network, real};
+use quorate_env::{Budget, ConnectOptions, Instant, Keepalive, ListenOptions, Network, real};
 use quorate_local::parent;
 use quorate_proxy::{Balance, Dial, NodeHealth, Options, Proxy};
 use quorate_tls::client::encrypt;
@@ -208,9 +208,11 @@ async fn serve_proxy(
 
 fn dial(network: Arc<dyn Network>, login: &Login, liveness: Keepalive) -> Dial {
     let tls = login.tls.clone();
+    // Each connection checks the ID of the cluster.
+    let options = ConnectOptions::to_verified_peer(liveness);
     Box::new(move |addr| {
         let (network, tls) = (network.clone(), tls.clone());
-        Box::pin(async move { encrypt(network.connect_with(&addr, liveness).await?, tls, &addr).await })
+        Box::pin(async move { encrypt(network.connect_with(&addr, options).await?, tls, &addr).await })
     })
 }
 
