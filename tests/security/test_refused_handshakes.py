@@ -1,11 +1,15 @@
 """A refused handshake is no silence: it blocks a forced recovery, and a retired secret still carries the fencing (R92, R194, R197)."""
 
+import contextlib
 import shutil
+import socketserver
+import threading
+import time
 
 import pytest
 from support import tls
 from support.backups import run
-from support.cluster import eventually
+from support.cluster import BUS_OFFSET, eventually
 from support.resp_client import ErrorReply
 from support.two_regions import start_regions
 from support.volumes import revert
@@ -171,6 +175,37 @@ def test_a_node_with_tls_does_not_recover_beside_members_without_it(make_cluster
         return "refuses the handshake" in str(error.value)
 
     eventually(refusal, "the node names the cause", timeout=60)
+
+
+@contextlib.contextmanager
+def distant_proxy(dead_node):
+    """Accepts connections at the bus address of a dead node, and closes each after a long round trip."""
+
+    class Server(socketserver.ThreadingTCPServer):
+        allow_reuse_address = True
+
+        def finish_request(self, *_):
+            time.sleep(0.3)
+
+    with Server((dead_node.host, dead_node.port + BUS_OFFSET), None) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield
+        finally:
+            server.shutdown()
+
+
+def test_a_distant_proxy_of_a_dead_member_does_not_block_a_recovery(make_cluster, tmp_path):
+    folder = tmp_path / "tls"
+    tls.make(folder, "init", "localhost")
+    *lost, node = make_cluster().start(3).nodes
+    for member in [*lost, node]:
+        member.kill()
+    node.args += tls.settings(folder, 0, tls_cluster="yes")
+    with distant_proxy(lost[0]), distant_proxy(lost[1]):
+        node.launch()
+        eventually(lambda: node.call("QUORATE", "RECOVER", "ACCEPT-LOSS", 1, 2, timeout=60), "the recovery succeeds", timeout=90)
+        eventually(lambda: node.call("SET", "k", "v") == "OK", "the node serves")
 
 
 def test_a_standby_that_has_missed_a_rotation_does_not_take_over(make_cluster):

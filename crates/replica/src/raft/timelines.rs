@@ -147,6 +147,14 @@ impl TimelineClient {
         let refusal = match self.announce(own, bus, limit).await {
             Ok(report) => return Contact::Answered(Box::new(report)),
             Err(error) if is_refusal(&error) => error,
+            // The peer has closed the TLS handshake. The probe has its own time limit, so each of the two
+            // steps needs fewer round trips than a contact that succeeds.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {
+                if !self.0.may_be_plaintext_node(bus, limit).await {
+                    return Contact::Silent;
+                }
+                error
+            }
             Err(_) => return Contact::Silent,
         };
 

@@ -15,6 +15,7 @@
 //! | `keepalive`, `peer_run`, `round_trip` | dead-peer detection and round-trip times |
 //! | `peer_promises` | limits the leader lease to what the peers have promised |
 //! | `identify` | asks which node is at an address |
+//! | `probe` | distinguishes a node without TLS from a proxy in front of a dead node |
 //! | `repair` | fetches a good copy of damaged data |
 //! | `bootstrap`, `bootstrap_guard` | checks that prevent bootstrapping a second cluster |
 //! | `publish`, `subscribers` | Pub/Sub messages and subscriber counts |
@@ -38,6 +39,7 @@ pub(crate) mod messages;
 pub(crate) mod peer_promises;
 mod peer_run;
 mod pipe;
+mod probe;
 pub(crate) mod publish;
 pub(crate) mod regions;
 mod rejection;
