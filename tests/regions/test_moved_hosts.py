@@ -1,13 +1,17 @@
 """An active-active region that moves to new hosts while another region lacks its writes."""
 
+import contextlib
+
 import pytest
-from support.active_regions import SECRET, group, merge, refused
+from support.active_regions import SECRET, group, merge, order, refused
 from support.cluster import eventually
+from support.resp_client import ErrorReply
 
 pytestmark = [pytest.mark.slow_elections, pytest.mark.extended]
 
 
-def test_a_node_leaves_only_once_the_other_voters_have_its_changesets(region):
+def start_with_gap(region):
+    """East has two old and three new nodes. Only the old ones have the write that west lacks, and west is down."""
     old = region("east", "snapshot-log-size=1mb", "log-keep-size=0", "segment-size=1mb", nodes=2)
     east, west = old.cluster, region("west")
     group(old, west)
@@ -23,6 +27,11 @@ def test_a_node_leaves_only_once_the_other_voters_have_its_changesets(region):
     new = east.nodes[2:]
     east.wait_voters(3)
     eventually(lambda: "lacks changesets" in str(new[0].status()), "a new node has a gap")
+    return east, new, west
+
+
+def test_a_node_leaves_only_once_the_other_voters_have_its_changesets(region):
+    east, new, west = start_with_gap(region)
     with new[0].connect(timeout=120) as connection:
         refused(connection, "nothing was changed: node . still fetches changesets", "QUORATE", "NODE", "REMOVE", 1)
         refused(connection, "TRYAGAIN node 1 is drained, but node . still fetches", "QUORATE", "NODE", "DRAIN", 1)
@@ -36,3 +45,25 @@ def test_a_node_leaves_only_once_the_other_voters_have_its_changesets(region):
 
     west.launch()
     eventually(lambda: west.call("GET", "unsent") == b"in the gap", "west gets the write", timeout=120)
+
+
+def test_a_node_that_is_down_with_the_only_changesets_stays_until_a_takeover(region):
+    east, new, west = start_with_gap(region)
+    for node in east.nodes[:2]:
+        with contextlib.suppress(ErrorReply):
+            new[0].call("QUORATE", "NODE", "DRAIN", node.number, timeout=120)
+    eventually(lambda: not {"leader", "follower"} & {new[0].roles()[node.number] for node in east.nodes[:2]}, "the new nodes vote")
+    for node in east.nodes[:2]:
+        node.kill()
+    for node in new:
+        node.call("CONFIG", "SET", *SECRET.split("="))
+
+    eventually(lambda: "no node provides them" in str(new[0].status()), "the nodes report the loss", timeout=120)
+    with new[0].connect(timeout=120) as connection:
+        refused(connection, "nothing was changed: no other running node .* TAKEOVER", "QUORATE", "NODE", "REMOVE", 1)
+
+    order(new[0], "TAKEOVER", "west", "FORCE")
+    eventually(lambda: new[0].call("QUORATE", "NODE", "REMOVE", 1, timeout=60), "it is removed", timeout=120)
+    west.restart()
+    order(west, "JOIN", f"127.0.0.1:{new[0].port}")
+    assert west.call("GET", "unsent") == b"in the gap"

@@ -41,6 +41,7 @@ pub use failure_detector::{Liveness, MEMBER_TIMEOUT, MemberLiveness, role};
 pub use health::{BackupState, Removed};
 pub use hot_keys::HOT_KEY_WINDOW_SECONDS;
 pub use membership::Cluster;
+pub use membership::changesets::LOST_CHANGESETS_ADVICE;
 pub use monitoring::LogVoters;
 pub use placement::replicas::{PLACEMENT_SETTING, ReplicaPlacement, ShardSizes};
 pub use placement::room::LayoutChange;

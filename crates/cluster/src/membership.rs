@@ -17,7 +17,7 @@
 //! | `changesets` | makes a node that leaves an active-active region pass on its changesets |
 
 mod admin;
-mod changesets;
+pub(crate) mod changesets;
 mod join;
 mod voters;
 

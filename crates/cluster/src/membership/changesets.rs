@@ -21,6 +21,11 @@ const ANSWERS_SINCE: u16 = 9;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// What to do if no running node has some changesets. Their writes are still in the keys of this region.
+pub const LOST_CHANGESETS_ADVICE: &str = "Start the nodes of this region that are down. If their data is \
+     lost, send this region QUORATE REGION TAKEOVER with FORCE for the regions that lack its writes, and \
+     JOIN them again";
+
 impl Cluster {
     /// Records that this node has all changesets that the state at log index `index` retains. `None` means
     /// that it lacks some.
@@ -28,7 +33,7 @@ impl Cluster {
         self.inner.changesets_complete.store(index.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Waits briefly until the other voters have the changesets of the node `leaving`.
+    /// Waits briefly until other nodes have the changesets of the node `leaving`.
     ///
     /// # Errors
     /// A message for the operator.
@@ -46,38 +51,55 @@ impl Inner {
         let began = Instant::now();
         // An answer about an earlier index may predate the snapshot that has left a gap.
         let index = self.consensus().view().committed;
-        while let Some(id) = self.voter_that_needs(leaving, index).await {
+        while let Some(why) = self.why_changesets_needed(leaving, index).await {
             if began.elapsed() > FETCH_TIMEOUT {
-                return Err(format!(
-                    "node {id} still fetches changesets for other regions, and node {leaving} may have their \
-                     only copy. Keep it running, and try again"
-                ));
+                return Err(why);
             }
             clock::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// A voter that may lack changesets up to log index `index`, and can get them from `leaving`.
-    async fn voter_that_needs(&self, leaving: NodeId, index: u64) -> Option<NodeId> {
+    /// Why the region cannot do without the changesets that `leaving` has up to log index `index`, if so.
+    async fn why_changesets_needed(&self, leaving: NodeId, index: u64) -> Option<String> {
         let view = self.consensus().view();
-        let liveness = self.liveness();
-        let is_live_with_data = |id: NodeId| !view.is_witness(id) && !liveness.is_down(id);
-
-        // Waiting for changesets that no running node has would block the replacement of a lost node.
-        if !is_live_with_data(leaving) || self.changesets_complete_on(leaving).await == Some(0) {
+        if view.is_witness(leaving) {
             return None;
         }
-        for id in view.voters.iter().copied().filter(|id| *id != leaving && is_live_with_data(*id)) {
-            let has_all = match self.changesets_complete_on(id).await {
-                Some(complete) => complete >= index,
-                None => self.consensus().identity().max_level_of(id) < ANSWERS_SINCE,
-            };
-            if !has_all {
-                return Some(id);
+        let liveness = self.liveness();
+        let is_source = |id: &NodeId| *id != leaving && !view.is_witness(*id) && !liveness.is_down(*id);
+
+        let can_supply = !liveness.is_down(leaving) && self.changesets_complete_on(leaving).await != Some(0);
+        if can_supply {
+            for id in view.voters.iter().copied().filter(is_source) {
+                if !self.has_all_changesets(id, index).await {
+                    return Some(format!(
+                        "node {id} still fetches changesets for other regions, and node {leaving} may have \
+                         their only copy. Keep it running, and try again"
+                    ));
+                }
+            }
+            return None;
+        }
+
+        // Nobody knows which ones it has, so it may leave only if another node has them all.
+        for id in view.members.keys().copied().filter(is_source) {
+            if self.has_all_changesets(id, index).await {
+                return None;
             }
         }
-        None
+        Some(format!(
+            "no other running node has all changesets for other regions, and node {leaving} may have the \
+             only copy of some. {LOST_CHANGESETS_ADVICE}"
+        ))
+    }
+
+    /// Whether a member has all changesets up to log index `index`. An earlier release is assumed to.
+    async fn has_all_changesets(&self, id: NodeId, index: u64) -> bool {
+        match self.changesets_complete_on(id).await {
+            Some(complete) => complete >= index,
+            None => self.consensus().identity().max_level_of(id) < ANSWERS_SINCE,
+        }
     }
 
     /// The answer of a member to [`QUERY`], if it gives one.

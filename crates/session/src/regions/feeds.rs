@@ -363,6 +363,7 @@ impl Feeds {
 /// snapshot. It also keeps the node's warning about regions current.
 pub(super) async fn fill_gaps(node: &Node) {
     let mut sources: BTreeMap<RegionId, Source> = BTreeMap::new();
+    let mut advanced_at = Instant::now();
     loop {
         let (me, retained) =
             node.with_regions(|regions| (regions.me(), regions.retained())).unwrap_or_default();
@@ -372,10 +373,12 @@ pub(super) async fn fill_gaps(node: &Node) {
         let missing = Vec::from_iter(missing.filter(|(_, first, last)| first <= last));
         let index = node.replica.with_keyspace(Keyspace::index);
         node.cluster.set_changesets_complete(missing.is_empty().then_some(index));
-        node.cluster.set_process_warning("active-active regions", status::warning(node, !missing.is_empty()));
+        let stalled_for = (!missing.is_empty()).then(|| advanced_at.elapsed());
+        node.cluster.set_process_warning("active-active regions", status::warning(node, stalled_for));
         if missing.is_empty() {
             sources.clear();
             clock::sleep(GAP_CHECK_INTERVAL).await;
+            advanced_at = Instant::now();
         }
         for (region, first, last) in missing {
             let addresses = [node.own_region_addresses(), node.addresses_of(|other| other != me)].concat();
@@ -390,6 +393,8 @@ pub(super) async fn fill_gaps(node: &Node) {
                 // Only a pull that fails pauses by itself.
                 if node.changesets.first_missing(region, first - 1) == first {
                     clock::sleep(CHECK_INTERVAL).await;
+                } else {
+                    advanced_at = Instant::now();
                 }
             }
         }

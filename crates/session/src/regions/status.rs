@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_cluster::LOST_CHANGESETS_ADVICE;
 use quorate_env::Instant;
 use quorate_keyspace::regions::{LinkState, Reason, RegionReport, Regions};
 
@@ -9,6 +10,8 @@ use crate::node::Node;
 
 /// A region is unreachable after this long without a changeset.
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
+/// Changesets may be lost if no node has provided any for this long.
+const GAP_STALLED_AFTER: Duration = Duration::from_secs(20);
 /// A greater difference between two regions' clocks is a warning.
 const CLOCK_OFFSET_MAX_MS: u64 = 1000;
 
@@ -125,9 +128,9 @@ impl Node {
     }
 }
 
-/// What an operator must know about the regions, if anything. `has_gap`: this node lacks changesets that it
-/// should retain.
-pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
+/// What an operator must know about the regions, if anything. If this node lacks changesets that it should
+/// retain, `gap_stalled_for` is the time since it has got any.
+pub(super) fn warning(node: &Node, gap_stalled_for: Option<Duration>) -> Option<String> {
     let ActiveRegions { regions, .. } = node.active_regions();
     let is_out = |state: &Regions| !state.is_joining() && node.check_member().is_err();
     if node.with_regions(is_out) == Some(true) {
@@ -235,7 +238,12 @@ pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
         (percent >= 80)
             .then(|| format!("the old values for a merge take {percent} % of region-checkpoint-max")),
     );
-    warnings
-        .extend(has_gap.then(|| "this node lacks changesets, and fetches them from other nodes".to_owned()));
+    warnings.extend(gap_stalled_for.map(|time| match time > GAP_STALLED_AFTER {
+        true => format!(
+            "this node lacks changesets, and no node provides them, so other regions may get no further \
+             writes. {LOST_CHANGESETS_ADVICE}"
+        ),
+        false => "this node lacks changesets, and fetches them from other nodes".to_owned(),
+    }));
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
