@@ -148,3 +148,24 @@ def test_a_group_of_the_released_binary_is_upgraded_region_by_region(make_cluste
         cluster.nodes[0].call("INCR", "n")
     assert_connected(*nodes)
     assert east.call("GET", "n") == west.call("GET", "n") == b"2"
+
+
+@pytest.mark.extended
+@each_archive("regions/recovered")
+def test_a_replay_refuses_a_queue_of_a_higher_version_before_it_applies_anything(make_cluster, archive, tmp_path):
+    (newer,) = make_cluster().start(1).nodes
+    for name in ("cancelled", "kept"):
+        newer.call("QADD", "new:jobs", "x", "ID", name)
+    newer.call("QJOB", "CANCEL", "new:jobs", "cancelled")
+    file = tmp_path / "lost-writes-1.resp"
+    file.write_bytes(encode("INCR", "new:count") + encode("RESTORE", "new:jobs", 0, newer.call("DUMP", "new:jobs")))
+
+    cluster = make_cluster([*SETTINGS, "upgrade-after=-1"])
+    start(cluster, unpack(archive, cluster.folder))
+    (node,) = cluster.nodes
+    replay = ("replay", file, "--addr", f"{node.host}:{node.port}", "--overwrite-all")
+    assert "write 2 needs a higher cluster version" in run(*replay)[1]
+    assert node.call("EXISTS", "new:count", "new:jobs") == 0
+    cluster.raise_level()
+    assert run(*replay)[0] == 0
+    assert node.call("EXISTS", "new:count", "new:jobs") == 2

@@ -48,6 +48,9 @@ mod ttls;
 
 use std::collections::BTreeMap;
 
+use quorate_data::encodings::EncodingRules;
+use quorate_data::level::{NEWEST, behaviour, is_known};
+use quorate_data::rdb;
 use quorate_resp::encode_command;
 
 use crate::entry::apply::{Host, Outcome};
@@ -76,6 +79,22 @@ const TRANSACTION_COMMANDS_MAX: usize = 500_000;
 pub type Commands = Vec<(usize, Vec<u8>)>;
 /// The name and the arguments of a command.
 pub type Words = Vec<Vec<u8>>;
+
+/// Whether a command is a RESTORE with a payload that only a cluster version above `level` accepts.
+#[must_use]
+pub fn needs_version_above(level: u16, line: &[Vec<u8>]) -> bool {
+    let rules = EncodingRules::default();
+    let is_valid = |payload: &[u8], level| {
+        rdb::restore_queue(payload, &rules, behaviour(level)).is_ok()
+            || rdb::restore(payload, &rules, behaviour(level)).is_ok()
+    };
+
+    // The merge of a queue has a second payload.
+    let [name, _key, _ttl, rest @ ..] = line else { return false };
+    is_known(level)
+        && name.eq_ignore_ascii_case(b"RESTORE")
+        && rest.iter().any(|word| !is_valid(word, level) && is_valid(word, NEWEST))
+}
 
 /// A keyspace that reports the effects of the entries that it applies.
 pub struct LostWrites {

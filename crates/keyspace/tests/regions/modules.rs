@@ -333,3 +333,23 @@ fn a_path_means_the_same_in_every_region() {
     assert_eq!(group.merged("JSON.GET home:j $.é"), r#""[[2]]""#);
     assert_eq!(group.merged("JSON.ARRLEN home:j l"), "1");
 }
+
+#[test]
+fn a_void_path_of_version_8_names_the_same_member_at_version_9() {
+    let mut group = Group::at_level(8, 2);
+    group.run(EAST, r#"JSON.SET home:j $ {"c:\\new":[1],"c:\new":[1],"\\d":[1],"q\"":[1]}"#);
+    group.settle();
+    group.isolate(EAST);
+    for name in [r"c:\new", r"\d", r#"q\""#] {
+        group.run(EAST, &format!(r#"JSON.SET home:j $["{name}"][0] 2"#));
+    }
+    let expected = group.read(EAST, "JSON.GET home:j");
+    assert_eq!(expected.matches("[2]").count(), 3, "{expected}");
+    let file = take_over_from_east(&mut group);
+
+    group.regions[WEST].leader.level = 9;
+    group.pass(500, 100);
+    assert_eq!(group.regions[WEST].leader.keyspace.level().level, 9);
+    assert_eq!(try_replay(&mut group, &file), [""; 0]);
+    assert_eq!(group.read(WEST, "JSON.GET home:j"), expected);
+}

@@ -11,7 +11,7 @@ use super::scripts::{
     SET_MEMBER, WRITE, WRITE_CHECKED, fits_script, script,
 };
 use super::{LONG_AGO_MS, VoidWrites};
-use crate::command::{Region, named};
+use crate::command::{JsonWrite, Region, named};
 use crate::psync::documents::slices;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::documents::names_of;
@@ -172,7 +172,11 @@ impl VoidWrites {
 
     /// The commands for a change of a JSON document or a filter.
     fn module_lines(&mut self, keyspace: &Keyspace, it: &KeyEffect<'_>) -> Vec<Line> {
-        let (checks, lines) = checked_lines(it, it.effect.command_line(it.key, &keyspace.settings.rules));
+        let mut line = it.effect.command_line(it.key, &keyspace.settings.rules);
+        if it.effect.op() == Op::Command {
+            escape_json_path(&mut line);
+        }
+        let (checks, lines) = checked_lines(it, line);
 
         let mut head = Vec::from(part_args(self.old_expiry(keyspace, it.db, it.key), it.lifetime));
         head.push(text(checks.len() as u64));
@@ -209,6 +213,28 @@ pub(super) fn restore_if_expired(keyspace: &Keyspace, db: usize, key: &[u8], old
 
     let args = [text(old_ms), text(record.expire_at_ms()), dump(&record.value)?];
     Some(script(RESTORE_IF_EXPIRED, key, args.iter().map(Vec::as_slice))).filter(fits_script)
+}
+
+/// Makes the path of a JSON command name the same members at every cluster version. In an effect it has the
+/// dialect of version 8, where a backslash escapes only a quote or a backslash.
+fn escape_json_path(line: &mut Line) {
+    let region = named(&slices(line)).map(|command| command.effects.region);
+    let Some(Region::Json(write)) = region else { return };
+    // The path of JSON.STRAPPEND is optional, and precedes its text.
+    let has_path = line.len() > if write == JsonWrite::AppendText { 3 } else { 2 };
+    if !has_path {
+        return;
+    }
+
+    let mut path = Vec::new();
+    let mut bytes = line[2].iter().copied().peekable();
+    while let Some(byte) = bytes.next() {
+        path.push(byte);
+        if byte == b'\\' {
+            path.push(bytes.next_if(|next| b"\\\"'".contains(next)).unwrap_or(b'\\'));
+        }
+    }
+    line[2] = path;
 }
 
 /// The checks of an effect whose command is `line`, and the commands that repeat it. Only a filter has

@@ -17,6 +17,8 @@ use anyhow::{Context, bail};
 use clap::Args;
 use quorate_client::admin;
 use quorate_client::login::LoginOptions;
+use quorate_keyspace::level::NEWEST;
+use quorate_keyspace::lost_writes::needs_version_above;
 use quorate_keyspace::lost_writes::replay::{Options, Planner};
 
 use file::Writes;
@@ -109,6 +111,11 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
     let (addr, login) = command.login.resolve("--addr", &command.addr)?;
     let mut client =
         login.open(&addr, REPLY_TIMEOUT).with_context(|| format!("the node {addr} is unreachable"))?;
+    let version = admin::cluster_version(&mut client).and_then(|version| u16::try_from(version).ok());
+    if let Some(version) = version.filter(|version| *version < NEWEST) {
+        check_version(&file, &command.skip, version)?;
+    }
+
     let mut renames = command.rename_command.chunks(2);
     let config =
         renames.find(|pair| pair[0].eq_ignore_ascii_case("CONFIG")).map_or("CONFIG", |pair| &pair[1]);
@@ -134,6 +141,21 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
         )?;
     }
     Ok(if open == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Refuses a file that needs a higher cluster version than `version`. No later run repeats a failed write.
+fn check_version(file: &Path, skip: &[u64], version: u16) -> anyhow::Result<()> {
+    let mut writes = Writes::open(file)?;
+    while let Some(write) = writes.next()? {
+        let number = write.number;
+        if !skip.contains(&number) && write.commands.iter().any(|line| needs_version_above(version, line)) {
+            bail!(
+                "nothing was applied: write {number} needs a higher cluster version than {version}. Raise it \
+                 with QUORATE UPGRADE, or drop that write with --skip {number}"
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Reports the writes of an earlier run whose reply was lost.
