@@ -6,7 +6,9 @@ import subprocess
 
 import pytest
 from support import compacted_log
+from support.backups import run
 from support.cluster import LOGS, PATIENCE, Node, binary
+from support.disk_faults import DiskFault
 from support.shards import grow
 
 ENTRIES = 120
@@ -255,3 +257,31 @@ def test_a_copy_of_a_folder_goes_back_to_before_a_flushall(cluster, tmp_path):
         past.kill()
     # The cluster that it came from notices nothing.
     assert cluster.leader().call("DBSIZE") == 1
+
+
+@pytest.mark.extended
+def test_only_the_same_recovery_continues_with_the_directory_of_an_interrupted_one(make_cluster, tmp_path):
+    (node,) = make_cluster().start(1).nodes
+    with node.connect() as connection:
+        connection.pipeline([("SET", f"k:{n}", "v") for n in range(ENTRIES)])
+        connection.call("FLUSHALL")
+    node.terminate()
+    point = json.loads(recover(node, "--deletions", "--json")[0])["deletions"][0]["point"]
+
+    # The recovery stops when it removes the snapshots.
+    fault = DiskFault(node)
+    fault.fail_fsyncs(node.folder / "snapshots")
+    line = ("recover", "--data-dir", node.folder, "--accept-loss", "--yes")
+    assert "did not finish" in run(*line, "--before", point, environment=fault.environment)[1]
+    fault.heal()
+
+    for other in (
+        line,
+        ("server", "--data-dir", node.folder, "--listen", f"{node.host}:{node.port}"),
+        ("restore", node.folder, "--data-dir", tmp_path / "restored"),
+    ):
+        code, text = run(*other)
+        assert code != 0 and f"with --before {point}" in text and "dropped-1" in text, text
+    assert run(*line, "--before", point)[0] == 0
+    node.restart()
+    assert has_entries(node)

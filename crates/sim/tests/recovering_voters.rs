@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_env::Env;
+use quorate_replica::recovery::point_in_time::{RecoveryPoint, RecoverySource, find_mass_deletions};
 use quorate_replica::recovery::predecessor::Predecessor;
 use quorate_replica::recovery::unsafe_recovery;
 use quorate_resp::Value;
@@ -360,4 +361,61 @@ fn accepting_a_loss_is_safe_to_interrupt_and_to_repeat() {
         assert_eq!(c.view(survivor).expect("it serves").voters, [survivor as u64], "seed {seed}");
         assert_eq!(counter(&mut c, survivor), load.last(), "seed {seed}");
     }
+}
+
+/// `quorate recover --accept-loss --separate --before`.
+async fn recover_before(env: Env, point: RecoveryPoint) -> std::io::Result<unsafe_recovery::NewCluster> {
+    let separate = Some(Predecessor::kept_running());
+    unsafe_recovery::accept_loss_replacing(&env, Path::new("data"), Some(point), separate).await
+}
+
+/// The recovery replaces the entry in two steps. A sole voter would serve whatever an interruption leaves.
+#[test]
+fn a_recovery_to_a_point_within_an_entry_is_safe_to_interrupt_at_any_moment() {
+    let mut refused_starts = 0;
+    for step in 0.. {
+        let mut c = SimCluster::with(1, 1, Settings::default().with("shard-logs", "shared"));
+        let mut client = c.connect(1);
+        for n in 0..20 {
+            c.call(&mut client, &[b"SET", n.to_string().as_bytes(), b"v"], SECOND).expect("it answers");
+        }
+        let increment: &[&[u8]] = &[b"INCR", b"counter"];
+        client.send_all(&[increment, increment, &[b"FLUSHALL"]]);
+        c.run_for(100 * MS);
+        c.crash(1);
+        let found = on_machine(&mut c, 1, |env| async move {
+            find_mass_deletions(&env, RecoverySource::Node("data".into()))
+        });
+        let point = found.expect("the log is intact").deletions[0].point;
+        assert!(point.command > 1, "the point is not within an entry");
+
+        let machine = c.machine(1);
+        let first = c.world().start(machine, |env| recover_before(env, point));
+        c.world().run_for(step * MS / 5);
+        let has_finished = first.take().is_some();
+        c.power_loss(1);
+
+        if !has_finished {
+            c.start(1);
+            c.run_until(|c| has_leader(c) || !c.is_running(1), HEALING);
+            match c.exit(1) {
+                Some(exit) => {
+                    assert!(exit.is_err_and(|error| error.to_string().contains("was interrupted")), "{step}");
+                    refused_starts += 1;
+                }
+                // It has not begun, or only its return is missing.
+                None => assert!([0, 2].contains(&counter(&mut c, 1)), "step {step}"),
+            }
+            c.crash(1);
+            on_machine(&mut c, 1, |env| recover_before(env, point)).expect("it can be repeated");
+        }
+
+        c.start(1);
+        assert!(c.run_until(has_leader, HEALING), "step {step}{}", c.describe());
+        assert_eq!(counter(&mut c, 1), 2, "step {step}");
+        if has_finished {
+            break;
+        }
+    }
+    assert!(refused_starts > 0, "no recovery was interrupted");
 }

@@ -16,8 +16,8 @@ use quorate_env::{Env, Listener, LocalBoxFuture, clock};
 use quorate_keyspace::level::behaviour;
 use quorate_log::{Durability, Log, Options as LogOptions};
 use quorate_replica::recovery::contradicted::{RefusedStart, refuse_start};
-use quorate_replica::recovery::full_disk;
 use quorate_replica::recovery::repair::Repair;
+use quorate_replica::recovery::{full_disk, unfinished};
 use quorate_replica::{
     Admin, Consensus, DiscardOrder, EmptyNode, Identity, LogDoubts, Member, NodeId, Outcome, RaftArgs,
     ReplicaFeed, Role, Secret, Timing, serve_empty,
@@ -103,6 +103,7 @@ async fn start_node(env: Env, mut args: StartArgs) -> io::Result<(Cluster, Repli
     data_directory::check_identity_exists(&env, &args.data_dir)?;
     env.disk.create_dir(&args.data_dir)?;
     env.disk.lock(&args.data_dir)?;
+    unfinished::check_none(&env, &args.data_dir)?;
     args.segment_bytes = full_disk::make_room(&env, &args.data_dir, args.segment_bytes).await?;
     let identity = Identity::open(&env, &args.data_dir)?;
     identity.set_max_level(args.newest);

@@ -9,7 +9,7 @@
 //! its log changed. From that point both sides reject every connection between it and an old member, so
 //! neither can elect, replicate to or truncate the other. After a crash at any step, the directory is either
 //! unchanged or belongs to its own cluster, in which it cannot lead yet. Running the recovery again completes
-//! it.
+//! it. If it drops entries, a [marker](super::unfinished) keeps the node from starting until then.
 //!
 //! The new membership is the last log entry, in a term above any that the directory has seen, and the node
 //! votes for itself in that term. When the node starts, it is the only voter, becomes leader and commits its
@@ -41,6 +41,7 @@ use super::point_in_time::{self, RecoveryPoint, RecoveryTarget};
 use super::predecessor::Predecessor;
 use super::repair::snapshots::damage_that_needs_a_peer;
 use super::rewind::lost_writes::History;
+use super::unfinished::Unfinished;
 use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
 use crate::dropped::DroppedData;
 use crate::durable::durable;
@@ -186,6 +187,13 @@ pub fn consistent_cut(env: &Env, dir: &Path, point: Option<RecoveryPoint>) -> io
     let log = point_in_time::open_log_read_only(env, dir)?;
     let is_single_log = shard_count(&log) == 1;
 
+    // An interrupted attempt may have removed the entry of the point. It had already cut all other logs.
+    let is_resumed = Unfinished::to(env, dir, point)?.is_some();
+    let point = point.map(|point| match is_resumed && lacks_entry(&log, point) {
+        true => RecoveryPoint { command: 1, ..point },
+        false => point,
+    });
+
     if is_single_log {
         check_snapshots(env, dir, &log, point)?;
     }
@@ -194,6 +202,11 @@ pub fn consistent_cut(env: &Env, dir: &Path, point: Option<RecoveryPoint>) -> io
     }
 
     if is_single_log { Ok(ConsistentCut::default()) } else { cut_by_replay(env, dir, &log, point) }
+}
+
+/// Whether the log ends before the entry of `point`.
+fn lacks_entry(log: &Log, point: RecoveryPoint) -> bool {
+    log.state(log.shard_id(point.shard as u32)).last.is_none_or(|(last, _)| last < point.entry)
 }
 
 /// Refuses a single log that depends on a damaged snapshot. After the recovery, no peer can supply a snapshot
@@ -307,7 +320,11 @@ pub async fn accept_loss_replacing(
     // Run all checks, and copy what will be dropped, before the identity or the log changes.
     let before = inspect(env, dir)?;
     let ends = consistent_cut(env, dir, point)?;
-    keep_dropped(env, dir, &before, &ends, point).await?;
+    let copy = keep_dropped(env, dir, &before, &ends, point).await?;
+    let unfinished = match (Unfinished::to(env, dir, point)?, copy) {
+        (None, Some(copy)) => Some(Unfinished::begin(env, dir, &copy, point)?),
+        (earlier, _) => earlier,
+    };
 
     // Leave the old cluster before the log changes, so that no old member ever sees a forced log.
     let identity = Identity::open(env, dir)?;
@@ -325,6 +342,12 @@ pub async fn accept_loss_replacing(
         durable(|done| log.discard_damaged(done)).await?;
     }
     truncate_to_cut(env, dir, &log, &ends, point).await?;
+    if let Some((point, unfinished)) = point.zip(unfinished.as_ref())
+        && point.command > 1
+        && lacks_entry(&log, point)
+    {
+        point_in_time::finish_roll_back(env, &unfinished.copy, &log, point).await?;
+    }
     identity.update_timeline(|new| new.ancestry = old.ancestry_with(terms_of(&log)))?;
 
     let node_id = before.node_id;
@@ -335,6 +358,9 @@ pub async fn accept_loss_replacing(
     // the next start reports that.
     identity.continue_after_start(recorded_start(env, dir, &log, node_id).unwrap_or(0))?;
     close_trusted(&log).await?;
+    if unfinished.is_some() {
+        Unfinished::finish(env, dir)?;
+    }
     Ok(NewCluster { cluster, node_id, last, cut: damage })
 }
 
@@ -416,19 +442,19 @@ fn next_fork_term(env: &Env, dir: &Path, mut used: u64, id: NodeId) -> io::Resul
 }
 
 /// Copies the files if the recovery drops entries, and saves the writes behind the damage of a single log
-/// (R196).
+/// (R196). Returns the directory of the copy.
 async fn keep_dropped(
     env: &Env,
     dir: &Path,
     found: &Inspection,
     ends: &ConsistentCut,
     point: Option<RecoveryPoint>,
-) -> io::Result<()> {
+) -> io::Result<Option<PathBuf>> {
     let truncates_shard = ends.shards.iter().any(ShardCut::drops_entries);
     let clears_shard = ends.shards.len() > ends.named as usize + 1;
     let drops_entries = point.is_some() || found.damage.is_some() || truncates_shard || clears_shard;
     if !drops_entries {
-        return Ok(());
+        return Ok(None);
     }
 
     let (_, last_index) = found.last;
@@ -454,7 +480,7 @@ async fn keep_dropped(
     if point.is_none() && is_single_log {
         History::read(env, dir, &log, &recovery, false)?.save_after(last_index, &copy)?;
     }
-    Ok(())
+    Ok(Some(copy.path()))
 }
 
 /// Makes a node the only voter of a shard, after the last entry that its directory has.

@@ -43,6 +43,7 @@ use quorate_keyspace::batch::BatchReader;
 use quorate_log::{Entry, Log, Options, ShardId};
 
 use super::data_directory::{shard_count, snapshots_of};
+use super::unfinished;
 use crate::backup;
 use crate::backup::log_archive::{Archive, Name};
 use crate::codec::EntryKind;
@@ -213,6 +214,9 @@ fn replay_source(
     let whole = |shards: ClusterReplay, why: String| {
         if shards.partial_transactions().is_empty() { Ok(shards) } else { refused(why) }
     };
+    if let RecoverySource::Node(dir) = &from {
+        unfinished::check_none(env, dir)?;
+    }
     match from {
         RecoverySource::Node(dir) => whole(
             replay_dir_with(env, &dir, &open_log_read_only(env, &dir)?, moment, outlining)?,
@@ -399,7 +403,7 @@ pub(crate) fn check_rollback(env: &Env, dir: &Path, log: &Log, point: RecoveryPo
         check_after_close(env, dir, log, shard, point.entry)?;
     }
     check_log_reaches(env, dir, log, shard, point.entry)?;
-    check_command_exists(env, dir, log, shard, point)
+    check_command_exists(log, shard, point)
 }
 
 /// Refuses an entry from before log 0 has closed the other logs. Such a state would lack their keys.
@@ -435,13 +439,7 @@ fn check_log_reaches(env: &Env, dir: &Path, log: &Log, shard: ShardId, entry: u6
 }
 
 /// Checks that the entry of `point` has its command. Command 1 is the start of any entry.
-fn check_command_exists(
-    env: &Env,
-    dir: &Path,
-    log: &Log,
-    shard: ShardId,
-    point: RecoveryPoint,
-) -> io::Result<()> {
+fn check_command_exists(log: &Log, shard: ShardId, point: RecoveryPoint) -> io::Result<()> {
     let entries = log.read(shard, point.entry..point.entry + 1, READ_BYTES)?;
     let batch = entries.first().filter(|entry| entry.kind == EntryKind::Batch as u8);
     if point.command == 1
@@ -449,16 +447,7 @@ fn check_command_exists(
     {
         return Ok(());
     }
-    let missing = format!("entry {} has no command {}", point.entry, point.command);
-    // `roll_back` replaces the entry in two steps.
-    let has_dropped = entries.is_empty() && !crate::dropped::copies(env, dir).is_empty();
-    refused(match has_dropped {
-        true => format!(
-            "{missing}. If a recovery to this position was interrupted, restore it from the newest dropped-N \
-             in this directory: `quorate restore` accepts the same --before"
-        ),
-        false => missing,
-    })
+    refused(format!("entry {} has no command {}", point.entry, point.command))
 }
 
 /// Checks that the data directory can be rolled back to `point`, and that a node can start on the result. A
@@ -504,13 +493,34 @@ pub(crate) async fn roll_back(env: &Env, dir: &Path, log: &Log, point: RecoveryP
     snapshots_of(env, dir, log, shard)?.remove_from(point.entry)?;
     let Some(entry) = entry else { return Ok(()) };
 
-    let end = if point.command > 1 { command_offset(&entry.payload, point.command) } else { None };
     durable(|done: Completion| log.truncate(shard, point.entry, done)).await?;
-
-    if let Some(end) = end {
-        // Keep the earlier commands of the same entry, which were acknowledged too.
-        let entry = Entry { payload: entry.payload.slice(..end), ..entry };
-        durable(|done: Completion| log.append(shard, vec![entry], done)).await?;
+    if point.command > 1 {
+        append_before(log, entry, point).await?;
     }
     Ok(())
+}
+
+/// Completes a [`roll_back`] that was interrupted after it had removed the entry of `point`. The data
+/// directory `original` has that entry.
+pub(crate) async fn finish_roll_back(
+    env: &Env,
+    original: &Path,
+    log: &Log,
+    point: RecoveryPoint,
+) -> io::Result<()> {
+    let shard = log.shard_id(point.shard as u32);
+    let entries = open_log_read_only(env, original)?.read(shard, point.entry..point.entry + 1, READ_BYTES)?;
+    let Some(entry) = entries.into_iter().next() else {
+        return refused(format!("{} lacks entry {}: put that copy back", original.display(), point.entry));
+    };
+    append_before(log, entry, point).await
+}
+
+/// Appends the commands of an entry that precede `point`. They were acknowledged too.
+async fn append_before(log: &Log, entry: Entry, point: RecoveryPoint) -> io::Result<()> {
+    let Some(end) = command_offset(&entry.payload, point.command) else {
+        return refused(format!("entry {} has no command {}", point.entry, point.command));
+    };
+    let entry = Entry { payload: entry.payload.slice(..end), ..entry };
+    durable(|done: Completion| log.append(log.shard_id(point.shard as u32), vec![entry], done)).await
 }

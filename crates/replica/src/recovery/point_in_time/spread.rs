@@ -17,6 +17,7 @@ use crate::backup::Base;
 use crate::backup::position::BatchId;
 use crate::identity::Identity;
 use crate::recovery::data_directory::{shard_count, snapshots_of};
+use crate::recovery::unfinished;
 use crate::snapshot::load::load_as;
 
 /// A larger snapshot has data.
@@ -116,6 +117,7 @@ fn open_logs<'a>(env: &Env, dirs: &'a [PathBuf]) -> io::Result<Vec<(&'a PathBuf,
         let Some(identity) = Identity::stored_in(env, dir)?.filter(|identity| !identity.witness) else {
             continue;
         };
+        unfinished::check_none(env, dir)?;
         if *cluster.get_or_insert(identity.cluster) != identity.cluster {
             return refused(format!(
                 "{} belongs to another cluster than the directories before it",
