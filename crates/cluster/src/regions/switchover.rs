@@ -122,11 +122,22 @@ impl Inner {
     }
 
     /// An odd number of the region's nodes, up to `replication-factor`, of which a majority has caught up.
+    /// Drained nodes do not count, because they may be stopped at any time.
     async fn caught_up_voters(&self, start: &RaftView, region: &str) -> Result<Vec<NodeId>, String> {
         let mut nodes = data_nodes(start, region);
+        let drained = self.prefs().drained.clone();
         let began = Instant::now();
         // Rounds down to an odd number, and is at least 1.
         let count = nodes.len().min(self.replication_factor()).saturating_sub(1) | 1;
+
+        let staying = nodes.iter().filter(|id| !drained.contains(id)).count();
+        if staying * 2 <= count && staying < nodes.len() {
+            return Err(format!(
+                "nothing was changed: only {staying} of the {} data nodes of {region} are not drained. See \
+                 QUORATE NODE RESUME",
+                nodes.len()
+            ));
+        }
 
         loop {
             let matched = self.consensus().view().matched;
@@ -135,8 +146,9 @@ impl Inner {
                 matched.get(id).is_some_and(|index| *index >= start.last)
                     && self.consensus().has_heard(*id, began.elapsed())
             };
-            nodes.sort_by_key(|id| !has_caught_up(id));
-            let caught_up = nodes.iter().take(count).filter(|id| has_caught_up(id)).count();
+            let is_ready = |id: &NodeId| has_caught_up(id) && !drained.contains(id);
+            nodes.sort_by_cached_key(|id| (!is_ready(id), !has_caught_up(id)));
+            let caught_up = nodes.iter().take(count).filter(|id| is_ready(id)).count();
             if caught_up * 2 > count {
                 nodes.truncate(count);
                 return Ok(nodes);
