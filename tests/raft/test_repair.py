@@ -391,3 +391,19 @@ def test_a_diverged_leader_and_its_copy_do_not_outvote_the_correct_replica(make_
     eventually(lambda: int(absent.info("stats")["quorate_content_comparisons"]) >= 4, "the copy takes part")
     assert [node.call("GET", key) for node in (absent, correct)] == [b"value and more", b"value"]
     assert correct.info("stats")["quorate_diverged_shards"] == "1"
+
+
+@pytest.mark.extended
+def test_a_cut_log_does_not_wait_for_a_voter_that_was_removed_in_the_lost_part(make_cluster):
+    cluster = make_cluster().start(3)
+    damaged, intact, removed = cluster.nodes
+    fill(damaged)
+    removed.kill()
+    eventually(lambda: intact.call("QUORATE", "NODE", "REMOVE", removed.number, timeout=60), "it is removed")
+    assert intact.call("SET", "last", 1) == "OK"
+
+    damaged.kill()
+    erase_sector(damaged, b"<100>")
+    damaged.restart()
+    assert "the log was cut there" in damaged.log()
+    eventually(lambda: damaged.call("GET", "last") == b"1", "the two voters elect a leader")

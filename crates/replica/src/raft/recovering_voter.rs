@@ -83,6 +83,10 @@
 //! the arguments above hold (R141). A replica that has never voted in a shard does not count as cut there
 //! (`consensus/recovering.rs`).
 //!
+//! A cut log may name voters that have been removed since. They need not respond if a trusted node has the
+//! longest log, in which it and the polling node are the only voters. No election and no commit can have
+//! followed without that node, so it has every committed entry. The same fact has allowed the cut.
+//!
 //! # Lost votes
 //!
 //! If the vote file itself is damaged, the node could vote twice in a term, or acknowledge an old leader's
@@ -165,6 +169,10 @@ impl NoFloor {
 
 /// The nodes that must respond to node `me`, given the responses so far, which include its own.
 pub(crate) fn required(me: NodeId, round: &Round) -> BTreeSet<NodeId> {
+    if let Some(pair) = pair_with_complete_log(me, round) {
+        return pair;
+    }
+
     // An older log may name nodes that have been removed and never respond.
     let mut oldest = round[&me].last;
     inject!(RecoveringVotersAwaitRemovedNode => oldest = None);
@@ -179,6 +187,20 @@ pub(crate) fn required(me: NodeId, round: &Round) -> BTreeSet<NodeId> {
     // A single voter may have lost the promotion of any member.
     let members = current().flat_map(|status| status.members.iter()).copied();
     voters.into_iter().chain(members).collect()
+}
+
+/// The only two voters, if the log of node `me` was cut and the other one has every committed entry.
+fn pair_with_complete_log(me: NodeId, round: &Round) -> Option<BTreeSet<NodeId>> {
+    // A lost vote may have gone to any former voter.
+    let doubts = round[&me].doubts;
+    if !doubts.discarded || doubts.vote {
+        return None;
+    }
+
+    let (&other, status) = round.iter().filter(|(id, _)| **id != me).max_by_key(|(_, status)| status.last)?;
+    let pair = BTreeSet::from([me, other]);
+    let is_complete = status.doubts.is_trusted() && status.last >= round[&me].last;
+    (is_complete && status.voters == [pair.clone()]).then_some(pair)
 }
 
 /// Whether two complete rounds came from the same runs of the same nodes.
@@ -477,10 +499,10 @@ impl Consensus {
             };
             let answers = futures_util::future::join_all(missing.into_iter().map(ask)).await;
             let silent: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().err().copied()).collect();
-            if !silent.is_empty() {
+            round.extend(answers.into_iter().flatten());
+            if !silent.is_empty() && pair_with_complete_log(me, &round).is_none() {
                 return Err(silent);
             }
-            round.extend(answers.into_iter().flatten());
         }
     }
 
@@ -715,6 +737,29 @@ mod tests {
         // A longer log may have a membership that node 2 has lost.
         round.insert(4, membership(11, &[2, 5], &[2, 3, 4, 5]));
         assert_eq!(required(2, &round), BTreeSet::from([2, 5]));
+    }
+
+    #[test]
+    fn a_cut_log_does_not_wait_for_a_voter_that_the_only_other_one_has_removed() {
+        let cut = LogDoubts { discarded: true, ..LogDoubts::default() };
+        let round = |own, others, voters: &[&[NodeId]]| {
+            let voters = voters.iter().map(|set| set.iter().copied().collect()).collect();
+            Round::from([(1, node(1, 2, 10, own)), (2, LogStatus { voters, ..node(1, 2, 20, others) })])
+        };
+        let trusted = LogDoubts::default();
+
+        let pair = round(cut, trusted, &[&[1, 2]]);
+        assert_eq!(required(1, &pair), BTreeSet::from([1, 2]));
+        assert_eq!(floor(1, &pair, &pair).unwrap().holder, 2);
+
+        for undecided in [
+            round(cut, UNSYNCED, &[&[1, 2]]),
+            round(LogDoubts { vote: true, ..cut }, trusted, &[&[1, 2]]),
+            round(cut, trusted, &[&[1, 2, 3], &[1, 2]]),
+            round(cut, trusted, &[&[1, 2, 4]]),
+        ] {
+            assert!(required(1, &undecided).contains(&3));
+        }
     }
 
     #[test]
