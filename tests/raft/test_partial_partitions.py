@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import os
+import time
 
 import pytest
 from support.bus_relay import BusRelay
 from support.cluster import eventually
+from support.injection import require_bug
 from support.resp_client import ErrorReply
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
@@ -85,12 +87,29 @@ def test_a_follower_that_gets_no_entries_makes_its_clients_leave(cluster, paths)
     eventually(lambda: can_write(follower) and "has a quorum again" in follower.log(), "the node serves again")
 
 
+CHANGES = [
+    "SET key 1",
+    "CONFIG SET maxmemory-samples 7",
+    "ACL SETUSER other on",
+    "FAILOVER",
+    "QUORATE FAILOVER",
+    "QUORATE NODE DRAIN 1",
+    "QUORATE NODE REMOVE 1",
+    "QUORATE UPGRADE NOW",
+    "QUORATE SHARDS 2",
+    "QUORATE BACKUP NOW",
+    "QUORATE REGION SWITCH west",
+]
+DIAGNOSES = ["QUORATE STATUS", "QUORATE NODE LIST", "QUORATE REGION", "QUORATE RECOVER", "CONFIG SET timeout 0", "READONLY", "GET key"]
+
+
 @pytest.mark.parametrize(
     ("revocation", "login"),
     [
         (["ACL", "SETUSER", "app", "resetpass", ">new"], ["AUTH", "app", "old"]),
         (["ACL", "SETUSER", "app", "off"], ["AUTH", "app", "old"]),
         (["CONFIG", "SET", "requirepass", "new"], ["PING"]),
+        (["CONFIG", "SET", "requirepass", "new"], ["RESET"]),
     ],
 )
 def test_a_login_during_a_partition_does_not_outlast_its_revocation(cluster, paths, revocation, login):
@@ -110,10 +129,43 @@ def test_a_login_during_a_partition_does_not_outlast_its_revocation(cluster, pat
 
         with lagging.connect(timeout=60) as later:
             later.call(*login)
-            for write in [["SET", "key", 1], ["CONFIG", "SET", "maxmemory-samples", 7]] if login[0] == "AUTH" else []:
-                with pytest.raises(ErrorReply, match="NOQUORUM"):
-                    later.call(*write)
+            for command in CHANGES:
+                with pytest.raises(ErrorReply, match="^CLUSTERDOWN NOQUORUM"):
+                    later.call(*command.split())
+            later.call("MULTI")
+            later.call("GET", "key")
+            with pytest.raises(ErrorReply, match="^CLUSTERDOWN NOQUORUM"):
+                later.call("EXEC")
+            for command in DIAGNOSES:
+                later.call(*command.split())
             paths.firewalled = None
             with pytest.raises((OSError, EOFError)):
                 later.receive()
         eventually(lambda: earlier.call("GET", "key") is None, "the earlier login stays, as in Redis")
+
+
+@pytest.mark.parametrize("bug", [None, "ProvisionalLoginIsTrusted"])
+def test_a_node_that_has_missed_the_first_password_forwards_no_anonymous_write(make_cluster, bug):
+    # After `write-timeout` without a quorum, a node refuses every write.
+    cluster = make_cluster(["write-timeout=60000"])
+    cluster.environment |= {"QUORATE_INJECT_BUG": bug} if bug else {}
+    with contextlib.closing(FaultyPaths(cluster)) as paths:
+        paths.start(3)
+        leader = cluster.leader()
+        require_bug(leader)
+        lagging = cluster.others(leader)[0]
+        lagging.call("CONFIG", "SET", "quorum-loss-disconnect", "no")
+        with leader.connect(timeout=60) as admin:
+            paths.firewalled = lagging
+            admin.call("CONFIG", "SET", "requirepass", "new")
+            time.sleep(2.5)  # A node trusts its users for 2 s.
+            with lagging.connect(timeout=60) as anonymous:
+                anonymous.send("SET", "key", 1)
+                if bug:
+                    eventually(lambda: admin.call("EXISTS", "key"), "the write is applied")
+                    return
+                time.sleep(1)
+                paths.firewalled = None
+                with pytest.raises((OSError, EOFError)):
+                    anonymous.receive()
+            assert admin.call("EXISTS", "key") == 0

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `admission` | ACL, renamed-command and DEBUG checks |
 //! | `fast_path`, `fast_multi`, `fast_scripts` | handle runs of simple commands, transactions and read-only scripts at once |
+//! | `logins` | commands of a login that may have been revoked |
 //! | `multi` | MULTI, EXEC, DISCARD and WATCH |
 //! | `cluster_client` | commands that cluster clients send to every primary, and READONLY on a primary |
 //! | `cross_shard` | starts commands that touch several shards |
@@ -24,6 +25,7 @@ pub(crate) mod cross_shard;
 mod fast_multi;
 pub(crate) mod fast_path;
 mod fast_scripts;
+mod logins;
 mod multi;
 pub(crate) mod pipeline;
 pub(crate) mod pipeline_split;
@@ -78,6 +80,8 @@ pub(crate) enum Dispatch {
     WhenResumed,
     /// Dispatch it again when all subscriptions of the connection have been removed.
     WhenUnsubscribed,
+    /// Dispatch it again after [`State::confirm_login`].
+    WhenConfirmed,
     /// The command runs asynchronously, and the next one waits for it. No other command of the connection is
     /// in flight.
     Async(Pin<Box<dyn Future<Output = ()>>>),
@@ -124,6 +128,9 @@ pub(crate) struct State {
     script_barrier: Option<search::Barrier>,
     /// The same for a login that this node would refuse.
     login_barrier: Option<search::Barrier>,
+    /// A provisional login could not be confirmed. Further commands fail at once, so that a pipeline waits
+    /// only once.
+    has_confirmation_failed: bool,
     /// Since when the rest of a pipeline is refused, because the node has no quorum.
     pub(crate) refuses_since: Option<quorate_env::Instant>,
     /// A transaction in flight may change connection state, such as the selected database.
@@ -162,6 +169,7 @@ impl State {
             waits_for_region: None,
             script_barrier: None,
             login_barrier: None,
+            has_confirmation_failed: false,
             refuses_since: None,
             selects: false,
             was_authenticated,
@@ -286,6 +294,11 @@ impl State {
             self.node.sample(args);
             return self.enqueue(command, args);
         }
+        if self.connection.auth.is_provisional.get()
+            && let Some(dispatched) = self.check_provisional_login(command, args)
+        {
+            return dispatched;
+        }
         let dispatched = self.execute(command, args);
         // A command that must wait is dispatched again, and counted then.
         if matches!(dispatched, Dispatch::Done | Dispatch::Large | Dispatch::Async(_)) {
@@ -314,19 +327,11 @@ impl State {
         if c.auth.is_early.get() {
             return Some(self.deny(&Denied::UserDeleted, command, args));
         }
-        if c.auth.is_provisional.get() {
-            // The write could reach the leader before the revocation of its user reaches this node.
-            c.auth.is_provisional.set(self.node.users_outdated_for().is_some());
-            let is_logged = command.is_write() && !command.flags.contains(Flags::READONLY);
-            if c.auth.is_provisional.get() && (is_logged || self.may_change(command, args)) {
-                return Some(self.refuse_or_abort(command, &Failure::NoQuorum.error()));
-            }
-        }
         if !c.auth.authenticated.get() && !command.flags.contains(Flags::NO_AUTH) {
             if self.node.requires_password() {
                 return Some(self.refuse_or_abort(command, &NOAUTH));
             }
-            c.auth.authenticated.set(true);
+            self.node.reset_login(c);
         }
         if self.node.is_witness && !runs_on_witness(command, args) {
             return Some(self.refuse(&WITNESS));
@@ -355,7 +360,7 @@ impl State {
         if !self.connection.auth.authenticated.get() && !users.allows_anonymous() {
             return Some(self.refuse_or_abort(command, &NOAUTH));
         }
-        if !runs_while_loading(command, args) {
+        if !runs_while_loading(command, args) || commands::asks_leader(&self.node, command, args) {
             return Some(self.refuse(&LOADING));
         }
         let checked = users.check(self.connection.auth.user.get(), command, args);

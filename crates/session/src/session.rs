@@ -493,6 +493,13 @@ async fn dispatch_resolved(
                     tokio::task::yield_now().await;
                 }
             }
+            Dispatch::WhenConfirmed => {
+                flush(stream, &state.connection).await?;
+                Box::pin(state.confirm_login()).await;
+                if state.connection.closing.get() {
+                    return Ok(Dispatched::Done);
+                }
+            }
             Dispatch::Soon => {
                 flush(stream, &state.connection).await?;
                 clock::sleep(RETRY_PAUSE).await;

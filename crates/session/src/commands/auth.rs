@@ -152,6 +152,6 @@ pub(crate) fn reset(state: &State) {
     c.db.set(0);
     c.modes.reset(state.node.redirects_by_default() && !c.peer.is_proxied.get());
     c.peer.name.borrow_mut().clear();
-    c.auth.log_out(state.node.is_passwordless());
+    state.node.reset_login(c);
     c.reply(&mut |reply| reply.simple("RESET"));
 }

@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
-use quorate_cluster::config::{Change, Scope};
+use quorate_cluster::config::Scope;
 use quorate_keyspace::Weights;
 use quorate_keyspace::command::Command;
 use quorate_keyspace::{CommandError, Reply};
 use quorate_rebalance::room::{self, LayoutParameters};
-use quorate_replica::{Failure, Transaction};
+use quorate_replica::Transaction;
 
 use super::{CommandResult, Cx, refused_at_exec};
 use crate::connection::Connection;
@@ -27,10 +27,7 @@ pub(super) fn get(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Command
 }
 
 pub(crate) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
-    // These come first, because the parameters of the node take effect at once.
-    if node.config.check_all(&args[2..]).is_ok_and(|changes| needs_confirmed_login(&connection, &changes)) {
-        return connection.reply(&mut |r| r.error(&Failure::NoQuorum.error()));
-    }
+    // This comes first, because the parameters of the node take effect at once.
     if let Err(error) = check_layout(&node, &args[2..]).await {
         return connection.reply(&mut |r| r.error(&error));
     }
@@ -57,9 +54,10 @@ pub(crate) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Ve
     connection.reply(&mut |r| r.raw(&answer));
 }
 
-/// Whether a connection must not make these changes yet, because its user may have been revoked.
-fn needs_confirmed_login(connection: &Connection, changes: &[Change]) -> bool {
-    connection.auth.is_provisional.get() && changes.iter().any(|change| change.scope == Scope::Cluster)
+/// Whether this CONFIG SET changes a cluster-wide parameter.
+pub(super) fn sets_cluster_parameter(node: &Node, args: &[&[u8]]) -> bool {
+    let changes = node.config.check_all(&args[2..]).unwrap_or_default();
+    changes.iter().any(|change| change.scope == Scope::Cluster)
 }
 
 /// Checks that the nodes have room for the layout that these arguments set, if they change it.
@@ -90,9 +88,6 @@ pub(crate) fn set_within_transaction(
         Ok(changes) => changes,
         Err(text) => return refuse(transaction, text),
     };
-    if needs_confirmed_login(&connection, &changes) {
-        return refuse(transaction, Failure::NoQuorum.error().text().to_owned());
-    }
     let of_node = changes.iter().filter(|change| change.scope == Scope::Node).count();
     let with_room = |line| match LayoutParameters::changed_by(&node.config, &changes) {
         // Nothing can wait for a sample here, so the keys count as evenly distributed.

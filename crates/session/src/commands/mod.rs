@@ -150,6 +150,12 @@ impl Cx<'_> {
 
 type CommandResult = Result<(), CommandError>;
 
+/// Whether a session command changes the cluster through a leader. A forced recovery does not.
+pub(crate) fn asks_leader(node: &Node, command: &Command, args: &[&[u8]]) -> bool {
+    let only_reports = command.only_reports.is_some_and(|only| only(args));
+    !only_reports && table::record(command).is_some_and(|record| (record.asks_leader)(node, args))
+}
+
 /// Starts a session command. The connection must have no command in flight.
 pub(crate) fn action(command: &'static Command, state: &mut State, args: &[&[u8]]) -> Action {
     let (node, connection) = (state.node.clone(), state.connection.clone());

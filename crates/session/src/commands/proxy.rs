@@ -47,7 +47,7 @@ pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Command
         c.quit.set(true);
         return Err(CommandError::new(refusal[1..].trim_end().to_owned()));
     }
-    c.auth.log_out(node.is_passwordless());
+    node.reset_login(c);
     c.modes.redirects.set(false);
     c.peer.is_proxied.set(true);
     reply.array(6);

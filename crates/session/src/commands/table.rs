@@ -34,6 +34,9 @@ type AsyncHandler = fn(Task) -> CommandFuture;
 /// A predicate on a command's arguments.
 type Predicate = fn(&Cx<'_>, &[&[u8]]) -> bool;
 
+/// A predicate on a command's arguments that does not depend on the connection.
+type NodePredicate = fn(&Node, &[&[u8]]) -> bool;
+
 /// An asynchronous command in progress.
 pub(super) type CommandFuture = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -55,6 +58,9 @@ pub(super) struct Record {
     /// Its asynchronous form may write to the log, also through another node. QUORATE REGION WAIT must cover
     /// that.
     pub(super) changes_cluster: bool,
+    /// Whether these arguments change the cluster through a leader, which a provisional login must not do.
+    /// The forms that only report are excluded already.
+    pub(super) asks_leader: NodePredicate,
 }
 
 /// How a command is executed.
@@ -92,6 +98,7 @@ const fn now(name: &'static str, now: SyncHandler) -> Record {
         execution: Execution::Immediate,
         in_multi: InMulti::InOrder,
         changes_cluster: false,
+        asks_leader: |_, _| false,
     }
 }
 
@@ -102,6 +109,7 @@ const fn deferred(name: &'static str, work: AsyncHandler) -> Record {
         execution: Execution::Async(|_, _| true, work),
         in_multi: InMulti::Refused,
         changes_cluster: false,
+        asks_leader: |_, _| false,
     }
 }
 
@@ -114,6 +122,7 @@ const fn subscription(name: &'static str) -> Record {
         execution: Execution::Steps(has_steps, steps),
         in_multi: InMulti::InOrder,
         changes_cluster: false,
+        asks_leader: |_, _| false,
     }
 }
 
@@ -133,6 +142,14 @@ impl Record {
 
     const fn changing_cluster(self) -> Self {
         Self { changes_cluster: true, ..self }
+    }
+
+    const fn asking_leader(self) -> Self {
+        self.asking_leader_if(|_, _| true)
+    }
+
+    const fn asking_leader_if(self, asks_leader: NodePredicate) -> Self {
+        Self { asks_leader, ..self }
     }
 
     const fn in_multi(self, in_multi: InMulti) -> Self {
@@ -199,7 +216,8 @@ static RECORDS: &[Record] = &[
     now("cluster|countkeysinslot", cluster::count_keys_in_slot)
         .on_executor_if(|_, _| true)
         .in_multi(InMulti::BeforeApply),
-    deferred("cluster|failover", |t| Box::pin(failover::cluster_failover(t.node, t.connection, t.args))),
+    deferred("cluster|failover", |t| Box::pin(failover::cluster_failover(t.node, t.connection, t.args)))
+        .asking_leader(),
     now("cluster|getkeysinslot", cluster::get_keys_in_slot)
         .on_executor_if(|_, _| true)
         .in_multi(InMulti::BeforeApply),
@@ -219,12 +237,13 @@ static RECORDS: &[Record] = &[
     now("config|resetstat", |cx, _, reply| config::resetstat(cx, reply)).in_multi(InMulti::BeforeApply),
     deferred("config|rewrite", |t| Box::pin(config::rewrite(t.node, t.connection))),
     deferred("config|set", |t| Box::pin(config::set(t.node, t.connection, t.args)))
+        .asking_leader_if(config::sets_cluster_parameter)
         .in_multi(InMulti::SetsParameters),
     deferred("debug|loadaof", |t| Box::pin(debug::reload(t.node, t.connection, t.args))),
     now("debug|log", |_, args, reply| debug::log(args, reply)),
     now("debug|pause-cron", debug::pause_cron),
     deferred("debug|reload", |t| Box::pin(debug::reload(t.node, t.connection, t.args))),
-    deferred("failover", |t| Box::pin(failover::failover(t.node, t.connection, t.args))),
+    deferred("failover", |t| Box::pin(failover::failover(t.node, t.connection, t.args))).asking_leader(),
     search("ft.aggregate"),
     search("ft.cursor|del"),
     search("ft.cursor|read"),
@@ -271,32 +290,42 @@ static RECORDS: &[Record] = &[
         .on_executor_if(|_, args| args.len() > NAMES_MANY),
     subscription("punsubscribe"),
     now("quit", |cx, _, reply| auth::quit(cx, reply)),
-    deferred("quorate|backup", |t| Box::pin(backup::backup(t.node, t.connection, t.args))),
+    deferred("quorate|backup", |t| Box::pin(backup::backup(t.node, t.connection, t.args)))
+        .asking_leader_if(|_, args| has_word(args, 2, "now") || has_word(args, 2, "fork")),
     now("quorate|digest", quorate::digest)
         .async_if(|_, args| args.len() == 3, |t| Box::pin(quorate::full_digest(t.node, t.connection, t.args)))
         .in_multi(InMulti::BeforeApply),
-    deferred("quorate|failover", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
+    deferred("quorate|failover", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))).asking_leader(),
     deferred("quorate|hotkeys", |t| Box::pin(slots::execute(t, Subject::HotKeys))),
     deferred("quorate|hotslots", |t| Box::pin(slots::execute(t, Subject::HotSlots))),
-    deferred("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))).changing_cluster(),
-    deferred("quorate|rebalance", |t| Box::pin(slots::execute(t, Subject::Rebalance))).changing_cluster(),
-    deferred("quorate|load", |t| Box::pin(super::recover::load(t))).changing_cluster(),
+    deferred("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args)))
+        .asking_leader()
+        .changing_cluster(),
+    deferred("quorate|rebalance", |t| Box::pin(slots::execute(t, Subject::Rebalance)))
+        .asking_leader()
+        .changing_cluster(),
+    deferred("quorate|load", |t| Box::pin(super::recover::load(t))).asking_leader().changing_cluster(),
     deferred("quorate|recover", |t| Box::pin(super::recover::execute(t))),
     now("quorate|via", proxy::via),
     deferred("quorate|position", |t| Box::pin(proxy::position(t))),
     now("quorate|redirect", quorate::redirect),
     now("quorate|shards", quorate::shards)
         .async_if(|_, args| args.len() == 3, |t| Box::pin(quorate::set_shards(t.node, t.connection, t.args)))
+        .asking_leader_if(|_, args| args.len() > 2)
         .changing_cluster()
         .in_multi(InMulti::BeforeApply),
-    deferred("quorate|slots", |t| Box::pin(slots::execute(t, Subject::Slots))).changing_cluster(),
+    deferred("quorate|slots", |t| Box::pin(slots::execute(t, Subject::Slots)))
+        .asking_leader_if(|_, args| args.len() > 2)
+        .changing_cluster(),
     deferred("quorate|snapshot", |t| Box::pin(super::snapshot::snapshot(t))),
     deferred("quorate|at", |t| Box::pin(super::snapshot::at(t))),
     deferred("quorate|history", |t| Box::pin(super::snapshot::history(t))),
     deferred("quorate|link", |t| Box::pin(super::link::execute(t))),
-    deferred("quorate|region", |t| Box::pin(super::region::execute(t))),
+    deferred("quorate|region", |t| Box::pin(super::region::execute(t)))
+        .asking_leader_if(|node, args| !recovers_region(node, args)),
     now("quorate|status", quorate::status).in_multi(InMulti::BeforeApply),
     deferred("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args)))
+        .asking_leader_if(|_, args| args.len() > 2)
         .changing_cluster(),
     now("readonly", |cx, _, reply| {
         cx.node.set_readonly(cx.connection, true);
@@ -312,10 +341,12 @@ static RECORDS: &[Record] = &[
     now("replicaof", |_, args, reply| failover::replicaof(args, reply)),
     now("role", |cx, _, reply| super::info_replication::role(cx, reply)),
     deferred("save", |t| Box::pin(save::save(t.node, t.connection))),
-    now("sentinel", sentinel::sentinel).async_if(
-        |cx, args| sentinel::is_async(cx.node, args),
-        |t| Box::pin(sentinel::sentinel_async(t.node, t.connection, t.args)),
-    ),
+    now("sentinel", sentinel::sentinel)
+        .async_if(
+            |cx, args| sentinel::is_async(cx.node, args),
+            |t| Box::pin(sentinel::sentinel_async(t.node, t.connection, t.args)),
+        )
+        .asking_leader_if(|_, args| has_word(args, 1, "failover")),
     deferred("shutdown", |t| Box::pin(admin::shutdown(t.node, t.connection, t.args))),
     now("slaveof", |_, args, reply| failover::replicaof(args, reply)),
     now("slowlog|get", slowlog::get),
@@ -339,6 +370,17 @@ static RECORDS: &[Record] = &[
 fn ok(reply: &mut Reply<'_>) -> CommandResult {
     reply.ok();
     Ok(())
+}
+
+fn has_word(args: &[&[u8]], at: usize, word: &str) -> bool {
+    args.get(at).is_some_and(|arg| arg.eq_ignore_ascii_case(word.as_bytes()))
+}
+
+/// Whether this QUORATE REGION must work although the node serves no reads. A leader that has lost its
+/// standby region may have no lease, but it has the latest log.
+fn recovers_region(node: &Node, args: &[&[u8]]) -> bool {
+    let removes_on_leader = has_word(args, 2, "remove") && node.leads();
+    node.placement().is_none() && (has_word(args, 2, "takeover") || removes_on_leader)
 }
 
 fn has_many(cx: &Cx<'_>, kind: SubscriptionKind) -> bool {

@@ -29,7 +29,7 @@ pub(crate) struct Auth {
     pub(crate) since: Cell<Instant>,
     /// They were checked before the node had caught up, and are revalidated afterwards.
     pub(crate) is_early: Cell<bool>,
-    /// They were checked against users that may be outdated, so the connection may not write yet.
+    /// They were checked against users that may be outdated, so most commands wait for a confirmation.
     pub(crate) is_provisional: Cell<bool>,
 }
 

@@ -102,7 +102,7 @@ impl State {
         Some(Dispatch::Done)
     }
 
-    fn reads_own_copy(&self, command: &Command, args: &[&[u8]]) -> bool {
+    pub(super) fn reads_own_copy(&self, command: &Command, args: &[&[u8]]) -> bool {
         let is_read = matches!(command.handler, Handler::Read(_) | Handler::ReadOrBlock { .. })
             && !command.may_block(args);
         is_read && self.connection.modes.readonly.get() && !self.ignores_readonly()

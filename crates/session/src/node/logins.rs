@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::Keyspace;
 use quorate_keyspace::acl::{Acl, User};
 
 use super::Node;
@@ -36,6 +37,36 @@ impl Node {
     pub(crate) fn users_outdated_for(&self) -> Option<Duration> {
         let age = self.replica.consensus().read_age().filter(|_| !self.is_witness);
         age.filter(|age| *age > CONFIRMATION_AGE_MAX)
+    }
+
+    /// Whether a recent linearizable read has confirmed the users. Every log has them, so an outage of log 0
+    /// does not keep new clients from the other logs. Must not be called during apply.
+    pub(crate) fn has_current_users(&self) -> bool {
+        if self.users_outdated_for().is_none() {
+            return true;
+        }
+
+        let users = self.replica.with_keyspace(|k| k.users().clone());
+        let has_them = |k: &Keyspace| !k.is_metadata_only() && *k.users() == users;
+        self.shards.all().iter().skip(1).any(|log| {
+            let is_current = log.consensus().read_age().is_some_and(|age| age <= CONFIRMATION_AGE_MAX);
+            is_current && log.with_keyspace(has_them)
+        })
+    }
+
+    /// Gives a connection the login of a new one: the default user, authenticated if it needs no password.
+    pub(crate) fn reset_login(&self, c: &Connection) {
+        let is_passwordless = self.is_passwordless();
+        c.auth.log_out(is_passwordless);
+        c.auth.is_provisional.set(is_passwordless && self.users_outdated_for().is_some());
+    }
+
+    /// Checks a provisional login again after a linearizable read, and disconnects a revoked one.
+    pub(crate) fn confirm_login(&self, c: &Connection) {
+        match verify(&self.access.users(), &c.auth.credentials.borrow()) {
+            Some(_) => c.auth.is_provisional.set(false),
+            None => c.close(),
+        }
     }
 
     /// Authenticates a connection. Returns false, and changes nothing, if `users` refuse the credentials.

@@ -446,6 +446,7 @@ impl Node {
     pub(crate) fn open(&self, addr: String, local_addr: String) -> Rc<Connection> {
         self.counters.accepted.set(self.counters.accepted.get() + 1);
         let connection = self.unlisted_connection(addr, local_addr);
+        self.reset_login(&connection);
         connection.modes.redirects.set(self.redirects_by_default());
         self.connections.borrow_mut().insert(connection.id, Rc::downgrade(&connection));
         connection
