@@ -87,6 +87,40 @@ def test_a_node_that_was_down_does_not_create_a_deleted_user(make_cluster):
     assert server.call("ACL", "GETUSER", "app") is None and "user app" in server.warnings()
 
 
+@pytest.mark.extended
+@pytest.mark.slow_elections
+def test_a_node_that_was_down_does_not_repeat_a_change_that_a_command_has_undone(make_cluster):
+    cluster = make_cluster()
+    before, after = "user app on nopass +get\n", "user app on nopass +get +flushall\nmaxmemory-policy allkeys-lru\n"
+    first = Server(cluster, before)
+    late = Server(cluster, before)
+    late.node.terminate()
+    first.restart(after)
+    first.call("ACL", "SETUSER", "app", "reset", "on", "nopass", "+get")
+    first.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
+
+    late.node.launch()
+    late.wait()
+    for _ in range(2):
+        assert late.get("maxmemory-policy") == "noeviction" and "flushall" not in str(late.call("ACL", "LIST"))
+        assert "user app" in late.warnings() and "maxmemory-policy" in late.warnings()
+        late.restart()
+
+    late.restart(after + "maxmemory-samples 7\n")
+    assert late.get("maxmemory-samples") == "7", "a later change is applied"
+
+
+@pytest.mark.extended
+def test_a_start_that_sets_the_password_again_creates_no_deleted_user(make_cluster):
+    server = Server(make_cluster(), "")
+    server.password = "secret"
+    server.restart("requirepass secret\nuser gone on >pw\n")
+    server.call("ACL", "DELUSER", "gone")
+    server.call("CONFIG", "SET", "requirepass", "")
+    server.restart("requirepass secret\nuser gone on >pw\nuser new on >pw\n")
+    assert server.call("ACL", "USERS") == [b"default", b"new"]
+
+
 def test_a_change_that_is_not_applied_is_a_warning_until_it_is_resolved(make_cluster):
     cluster = make_cluster()
     cluster.environment = {"QUORATE_KEEP": "lfu-log-factor"}

@@ -16,7 +16,7 @@ use quorate_keyspace::acl::Acl;
 use quorate_replica::Replica;
 
 use super::PASSWORD;
-use super::changes::apply_changes;
+use super::changes::{apply_changes, has_deleted_user};
 use crate::node::Node;
 
 /// The prefix of the cluster-wide parameters among the replicated settings.
@@ -168,7 +168,7 @@ pub(crate) fn asks_for_password(config: &Config) -> bool {
 }
 
 /// Sets this node's configured password on a cluster that has none. Missing users are created first, so that
-/// no client is locked out.
+/// no client is locked out, unless a command may have deleted them.
 async fn set_cluster_password(node: &Rc<Node>) {
     let (config, replica) = (&node.config, &node.replica);
     let mut logged = String::new();
@@ -178,8 +178,11 @@ async fn set_cluster_password(node: &Rc<Node>) {
         let (users, known) = (config.users(), node.access.users());
         let (default, others): (Vec<&UserLine>, Vec<&UserLine>) =
             users.iter().partition(|user| user.name == DEFAULT_USER);
-        let do_users_fit = config.check_users().is_ok();
-        for user in others.into_iter().filter(|user| do_users_fit && known.get(&user.name).is_none()) {
+        // The cluster does not keep the names of deleted users. `apply_changes` still creates a user that is
+        // new in the configuration, and `differences` names the others.
+        let may_create =
+            config.check_users().is_ok() && !has_deleted_user(&known, Acl::default().next_number());
+        for user in others.into_iter().filter(|user| may_create && known.get(&user.name).is_none()) {
             create_user(replica, user).await;
         }
         let answer = match (

@@ -5,6 +5,9 @@
 //! cluster. An unchanged setting does nothing, so a restart never undoes CONFIG SET or ACL SETUSER. A changed
 //! setting is applied unless a command has changed the cluster's value, too. Every change that is not applied
 //! raises a warning.
+//!
+//! Equal values do not show that another node has applied the same change, and a command has undone it. So a
+//! node that applies a change leaves a marker in the log. A node that has missed that marker applies nothing.
 
 mod record;
 
@@ -35,6 +38,9 @@ const FILE: &str = "configured";
 const USER_PREFIX: &str = "user ";
 /// The name of the entry whose `configured` is the number of the next new user, as this node last saw it.
 const NEXT_USER: &str = "next-user";
+/// The replicated setting with the log index at which a node last applied a change of its configuration. Also
+/// the name of the entry whose `configured` is that index, as this node last saw it.
+const LAST_APPLIED: &str = "configuration-applied";
 /// Beyond this many entries, users that are not configured are not recorded.
 const RECORD_MAX: usize = 10_000;
 /// Nor are users with a longer name, because the record outlives them and no limit of `maxmemory` covers it.
@@ -142,7 +148,11 @@ impl Configured {
         let may_be_changed = self.sources.is_file_newer && !node.replica.consensus().identity().is_new();
         let mut record = Record::new();
         let has_missed_user = last.as_ref().is_some_and(|last| has_missed_user(last, &node.access.users()));
+        let has_missed_change = last.as_ref().is_some_and(|last| {
+            last.get(LAST_APPLIED).and_then(|entry| entry.configured.clone()) != last_applied(node)
+        });
         let do_users_fit = node.config.check_users().is_ok();
+        let mut has_applied = false;
         for name in self.names(&node.config) {
             // Of users beyond the limits, none is created, rather than the first ones. The node has warned of
             // it.
@@ -154,7 +164,7 @@ impl Configured {
             }
             let default = digest(defaults.get(&name));
             let configured = self.values.get(&name).map(|value| digest(value));
-            let entry = match &last {
+            let mut entry = match &last {
                 Some(last) => last.get(&name).cloned().unwrap_or_else(|| {
                     // A new user may be the one that a command has deleted while this node was down.
                     let is_in_doubt = has_missed_user && name.starts_with(USER_PREFIX);
@@ -177,8 +187,14 @@ impl Configured {
                 Action::Conflict => {
                     Some(not_applied(&name, "a command or another node may have set the cluster's value"))
                 }
+                Action::Apply if has_missed_change => {
+                    // Without a base, the next start does not apply it either.
+                    entry.base = None;
+                    Some(not_applied(&name, "a command may have undone this change while the node was down"))
+                }
                 Action::Apply => {
                     let applied = self.apply(node, &name).await;
+                    has_applied |= applied.is_ok();
                     present = Values::of_cluster(node);
                     applied.err()
                 }
@@ -198,6 +214,9 @@ impl Configured {
             }
         }
         *self.record.borrow_mut() = Some(record);
+        if has_applied {
+            mark_applied(node).await;
+        }
     }
 
     /// Applies the users that the cluster has refused. A newer cluster version may have the commands that
@@ -207,9 +226,11 @@ impl Configured {
         for (name, entry) in record.iter().filter(|(name, _)| name.starts_with(USER_PREFIX)) {
             if matches!(entry.action(entry.configured.as_ref(), &digest(present.get(name))), Action::Apply)
                 && self.warnings.borrow().contains_key(name)
-                && let Err(warning) = self.apply(node, name).await
             {
-                tracing::warn!("{warning}");
+                match self.apply(node, name).await {
+                    Ok(()) => mark_applied(node).await,
+                    Err(warning) => tracing::warn!("{warning}"),
+                }
             }
         }
     }
@@ -279,6 +300,10 @@ impl Configured {
             }
             let next_user = Some(node.access.users().next_number().to_string());
             record.insert(NEXT_USER.to_owned(), Entry { configured: next_user, ..Entry::default() });
+            record.insert(
+                LAST_APPLIED.to_owned(),
+                Entry { configured: last_applied(node), ..Entry::default() },
+            );
             let all = warnings.values().map(String::as_str).collect::<Vec<_>>().join("; ");
             node.cluster.set_process_warning("configuration", Some(all).filter(|all| !all.is_empty()));
             record::to_text(record)
@@ -306,15 +331,17 @@ pub(crate) async fn apply_changes(node: &Rc<Node>) {
     configured.observe(node).await;
     let node = node.clone();
     tokio::task::spawn_local(async move {
-        let mut last = (Vec::new(), node.access.users());
+        let mut last = (Vec::new(), node.access.users(), None);
         while let Some(configured) = &node.process.configured {
             clock::tick(INTERVAL).await;
             if level_of(&node) > level {
                 level = level_of(&node);
                 configured.retry_users(&node).await;
             }
-            let now: (Vec<_>, _) = (parameters(&node.config).collect(), node.access.users());
-            if now.0 != last.0 || !Arc::ptr_eq(&now.1, &last.1) || configured.is_unsaved.get() {
+            let now: (Vec<_>, _, _) =
+                (parameters(&node.config).collect(), node.access.users(), last_applied(&node));
+            let has_changed = now.0 != last.0 || !Arc::ptr_eq(&now.1, &last.1) || now.2 != last.2;
+            if has_changed || configured.is_unsaved.get() {
                 configured.observe(&node).await;
             }
             last = now;
@@ -342,7 +369,27 @@ pub(crate) async fn note_rewrite(node: &Node) {
 /// Whether a user was created and deleted since the record was written. Its name is unknown.
 fn has_missed_user(last: &Record, users: &Acl) -> bool {
     let first = last.get(NEXT_USER).and_then(|entry| entry.configured.as_ref()?.parse::<u64>().ok());
-    first.is_some_and(|first| (first..users.next_number()).any(|number| users.by_number(number).is_none()))
+    first.is_some_and(|first| has_deleted_user(users, first))
+}
+
+/// Whether a user with the number `first` or a later one was deleted.
+pub(super) fn has_deleted_user(users: &Acl, first: u64) -> bool {
+    (first..users.next_number()).any(|number| users.by_number(number).is_none())
+}
+
+/// The value of [`LAST_APPLIED`] in the cluster.
+fn last_applied(node: &Node) -> Option<String> {
+    node.replica.with_keyspace(|k| k.metadata().get(LAST_APPLIED).map(|it| it.escape_ascii().to_string()))
+}
+
+/// Records in the log that this node has applied a change of its configuration.
+async fn mark_applied(node: &Node) {
+    let index = node.replica.with_keyspace(|k| k.index()).to_string();
+    let line = [b"\0directory.set".to_vec(), LAST_APPLIED.into(), index.into()];
+    if let Some(why) = write(&node.replica, &line).await.strip_prefix(b"-") {
+        let why = String::from_utf8_lossy(why.trim_ascii_end());
+        tracing::warn!("a node that is down now may apply the changed configuration again: {why}");
+    }
 }
 
 fn user_setting(name: &[u8]) -> String {
