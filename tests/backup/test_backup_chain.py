@@ -44,6 +44,38 @@ def test_the_cluster_notices_a_broken_chain_and_repairs_it(make_cluster, tmp_pat
         assert nodes["BackupChainUnchecked"].status()["backups-complete-ms"] and run("restore", tmp_path / "BackupChainUnchecked")[0]
 
 
+@pytest.mark.extended
+def test_a_wrong_backup_key_is_refused_and_not_logged(make_cluster, tmp_path):
+    (public, secret), file = KEY_PAIRS[0], tmp_path / "quorate.conf"
+    file.write_text(f"backup-encrypt-to {public}\n")
+    cluster = make_cluster()
+    node = cluster.add("--config", str(file))
+    eventually(lambda: node.call("SET", "key", 1), "the node serves")
+    for value, why in [(public[:-1], "incomplete"), (secret, "secret key"), (f"# created: today\n{secret}", "secret key")]:
+        with pytest.raises(ErrorReply, match=why) as refusal:
+            node.call("CONFIG", "SET", "backup-encrypt-to", value)
+        assert value not in str(refusal.value)
+
+    # Earlier releases have accepted such a value, and CONFIG REWRITE has written it to the file.
+    node.terminate()
+    file.write_text(f"backup-encrypt-to {secret}\n")
+    node.launch()
+    eventually(lambda: node.call("SET", "key", 1), "the node serves")
+    assert node.call("CONFIG", "GET", "backup-encrypt-to")[1].decode() == public
+    assert "that is a secret key" in node.log() and secret not in node.log()
+
+    code, text = run("server", "--config", file, "--data-dir", tmp_path / "new", "--listen", f"127.0.0.1:{next(cluster.ports)}")
+    assert code and "that is a secret key" in text and secret not in text, text
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("key", "advice"), [("", "has no backup-encrypt-to"), (KEY_PAIRS[0][0], "has the backup-encrypt-to of")])
+def test_a_restore_points_out_the_backup_key_of_its_state(make_cluster, tmp_path, key, advice):
+    saving(make_cluster([f"backup-encrypt-to={key}"]), tmp_path / "backups")
+    code, text = run("restore", tmp_path / "backups", *identity(tmp_path, 0), "--data-dir", tmp_path / "new")
+    assert code == 0 and advice in text, text
+
+
 def test_other_keys_begin_a_base_backup_and_so_does_a_command(make_cluster, tmp_path):
     cluster, place = make_cluster(), tmp_path / "backups"
     (node,) = saving(cluster, place)

@@ -12,12 +12,21 @@ use std::str::FromStr;
 use age::stream::StreamWriter;
 use age::{Decryptor, Encryptor, IdentityFile, Recipient};
 use anyhow::{Context, bail, ensure};
+use quorate_keyspace::command::admission::has_age_secret_key;
 use quorate_replica::backup::log_archive::Packing;
 use sha2::{Digest, Sha256};
 
 /// The zstd level. Level 1 keeps up with a disk and leaves the CPU to clients.
 const ZSTD_LEVEL: i32 = 1;
 const DAMAGED: &str = "it is damaged: take another copy of it";
+
+/// Checks a value of `backup-encrypt-to`.
+///
+/// # Errors
+/// If it has anything but public keys. The error does not quote the value.
+pub fn check_recipients(keys: &str) -> anyhow::Result<()> {
+    Recipients::parse_list(keys).map(drop)
+}
 
 /// The age public keys that backups are encrypted for, and their fingerprint. Without keys, backups are not
 /// encrypted.
@@ -28,26 +37,34 @@ pub(crate) struct Recipients {
 }
 
 impl Recipients {
-    /// Parses public keys of the form `age1…`.
+    /// Parses the value of `backup-encrypt-to`.
+    pub(crate) fn parse_list(keys: &str) -> anyhow::Result<Self> {
+        Self::parse(keys.split([' ', ',']).filter(|key| !key.is_empty()))
+    }
+
+    /// Parses public keys of the form `age1…`. An error quotes no key, because it may be a secret one.
     pub(crate) fn parse<'a>(keys: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Self> {
         let mut recipients: Vec<Box<dyn Recipient + Send + Sync>> = Vec::new();
         let mut digest = Sha256::new();
         // The fingerprint must not depend on the order of the keys, because a change starts a new base
         // backup.
-        for key in BTreeSet::from_iter(keys) {
+        let keys = BTreeSet::from_iter(keys);
+        ensure!(
+            !keys.iter().any(|key| has_age_secret_key(key.as_bytes())),
+            "that is a secret key, which only a restore needs: give the public key, which starts with age1"
+        );
+        for key in keys {
             digest.update(key);
             #[allow(deprecated, reason = "X25519 is the key type in common use")]
             if let Ok(reader) = age::x25519::Recipient::from_str(key) {
                 recipients.push(Box::new(reader));
             } else if let Ok(reader) = age::pq::Recipient::from_str(key) {
                 recipients.push(Box::new(reader));
-            } else if key.starts_with("AGE-SECRET-KEY-") {
-                bail!(
-                    "that is a secret key, which only a restore needs: give the public key, which starts \
-                     with age1"
-                );
             } else {
-                bail!("{key} is not an age public key (age1…): generate a key pair with `age-keygen -o KEY`");
+                bail!(
+                    "a key is not an age public key (age1…), or is incomplete: generate a key pair with \
+                     `age-keygen -o KEY`"
+                );
             }
         }
 
@@ -237,7 +254,10 @@ mod tests {
             message.contains("secret key") && !message.contains(key.to_string().expose_secret()),
             "{message}"
         );
-        assert!(Recipients::parse(["age1x"]).is_err());
+        let public = key.to_public().to_string();
+        assert!(check_recipients(&format!("{public}, {public}")).is_ok() && check_recipients("").is_ok());
+        let truncated = &public[..public.len() - 1];
+        assert!(!check_recipients(truncated).unwrap_err().to_string().contains(truncated));
     }
 
     #[test]

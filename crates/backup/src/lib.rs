@@ -77,6 +77,7 @@ use shipper::POLL_INTERVAL;
 use source::{RemoteSource, Snapshot, Source};
 use store::Store;
 
+pub use compression::check_recipients;
 pub use memory_store::MemoryStore;
 pub use progress::{BackupStats, Progress};
 pub use s3::Credentials;

@@ -131,7 +131,7 @@ impl Settings {
         store.remove_abandoned()?;
         Ok(Saver {
             store,
-            recipients: Recipients::parse(self.recipients.split([' ', ',']).filter(|key| !key.is_empty()))?,
+            recipients: Recipients::parse_list(&self.recipients)?,
             policy: self.policy,
             rate: self.rate,
             progress: schedule.progress.clone(),

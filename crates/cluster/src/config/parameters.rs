@@ -16,6 +16,8 @@ mod sharding;
 mod storage;
 mod tls;
 
+use quorate_keyspace::command::admission::has_age_secret_key;
+
 use super::kind::{Kind, Unit};
 
 pub(super) use redis::{FIXED, HIDDEN, NO_EFFECT};
@@ -76,7 +78,7 @@ impl Parameter {
     /// A value as a message may quote it.
     #[must_use]
     pub fn quotable<'a>(&self, value: &'a str) -> &'a str {
-        if self.is_secret() { "***" } else { value }
+        if self.is_secret() || has_age_secret_key(value.as_bytes()) { "***" } else { value }
     }
 }
 

@@ -182,6 +182,10 @@ async fn serve_node(
         Some(new) => quorate_backup::check_location(&new.value).map_err(|why| (new.name, why.to_string())),
         None => Ok(()),
     });
+    args.config.add_validator(|changes| match changes.iter().find(|it| it.name == "backup-encrypt-to") {
+        Some(new) => quorate_backup::check_recipients(&new.value).map_err(|why| (new.name, why.to_string())),
+        None => Ok(()),
+    });
     let schedule =
         Schedule { config: args.config.clone(), cluster: cluster.clone(), progress: Progress::default() };
     let tracer = match &*args.config.otlp_endpoint() {

@@ -112,6 +112,7 @@ impl NodeArgs {
         let data_dir = std::path::absolute(&data_dir)
             .with_context(|| format!("the data directory {}", data_dir.display()))?;
         notes.extend(check_users(&config, &data_dir)?);
+        notes.extend(check_backup_keys(&config, &data_dir)?);
         set_resolved(&config, &bind, listen, &data_dir)?;
         check_ports(&bind, listen, config.tls_port(), bus, http)?;
         check_dir(&data_dir)?;
@@ -251,6 +252,14 @@ fn check_users(config: &Config, data_dir: &Path) -> anyhow::Result<Option<String
         "{why}. Remove users from the configuration file or the ACL file"
     );
     Ok(Some(format!("{why}. The cluster keeps its users, and none is added until the configured ones fit")))
+}
+
+/// Refuses an invalid `backup-encrypt-to`. As in [`check_users`], a node that has run before only warns.
+fn check_backup_keys(config: &Config, data_dir: &Path) -> anyhow::Result<Option<String>> {
+    let Err(why) = quorate_backup::check_recipients(&config.backup_encrypt_to()) else { return Ok(None) };
+    let message = format!("backup-encrypt-to: {why}");
+    ensure!(data_dir.join("identity").exists(), message);
+    Ok(Some(message))
 }
 
 fn listen_address(

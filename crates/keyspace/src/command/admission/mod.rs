@@ -33,7 +33,7 @@ use crate::command::{Categories, Change, Command, Control, Flags, Handler, Neste
 pub use self::{
     applying::HIDES_INTERNAL_SETTING,
     nested::once_inner,
-    secrets::{audit_line, is_audited, redacted_args},
+    secrets::{audit_line, has_age_secret_key, is_audited, redacted_args},
 };
 pub use crate::state::catalog::renames::{RENAMES_PREFIX, Renames};
 

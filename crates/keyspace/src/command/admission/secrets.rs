@@ -43,9 +43,17 @@ pub fn redacted_args<'a>(command: &Command, args: &[&'a [u8]], is_secret: IsSecr
     let mut shown = without_declared_secrets(command, args, is_secret);
     let (audited, at) = if is_audited(command) { (command, 0) } else { innermost(command, args) };
     if is_audited(audited) {
-        shown[at..].iter_mut().filter(|arg| has_url_with_secret(arg)).for_each(|arg| *arg = REDACTED);
+        let is_hidden = |arg: &[u8]| has_url_with_secret(arg) || has_age_secret_key(arg);
+        shown[at..].iter_mut().filter(|arg| is_hidden(arg)).for_each(|arg| *arg = REDACTED);
     }
     shown
+}
+
+/// Whether a text has the secret key of a backup, which is easily given in place of the public one.
+#[must_use]
+pub fn has_age_secret_key(text: &[u8]) -> bool {
+    const PREFIX: &str = "AGE-SECRET-KEY-";
+    text.windows(PREFIX.len()).any(|window| is(window, PREFIX))
 }
 
 /// Whether a text has a URL with `USER:PASSWORD@` or `TOKEN@`, or with a query parameter whose name suggests
@@ -188,6 +196,11 @@ mod tests {
                 "config set REQUIREPASS (redacted) maxmemory 1 masterauth (redacted)",
             ),
             ("config set requirepass", "config set requirepass"),
+            (
+                "config set backup-encrypt-to age1a,AGE-SECRET-KEY-1B",
+                "config set backup-encrypt-to (redacted)",
+            ),
+            ("config set backup-encrypt-to age1a", "config set backup-encrypt-to age1a"),
             ("set auth pw", "set auth pw"),
             ("hello auth user pw", "hello auth (redacted) (redacted)"),
             ("acl dryrun u auth pw", "acl dryrun u auth (redacted)"),
