@@ -8,6 +8,7 @@ const { checkHandler, checkReturned, warnUnknown } = require("./options.cjs");
 const { isStaleToken } = require("./protocol.cjs");
 const { Recording } = require("./recording.cjs");
 const { commit } = require("./transactions.cjs");
+const { currentWatch, multiAfter, trackWatch } = require("./watch.cjs");
 
 /** @typedef {{ ttl?: number, timeout?: number }} LockOptions `ttl` defaults to 30 s. Without `timeout` the wait has no limit. With 0 there is one attempt. */
 
@@ -37,6 +38,7 @@ class Lock {
      */
     static async acquire(db, name, { ttl = 30_000, timeout = Infinity, ...unknown } = {}) {
         warnUnknown("Lock", unknown);
+        trackWatch(db);
         const deadline = performance.now() + timeout;
         for (;;) {
             const sent = performance.now();
@@ -69,7 +71,7 @@ class Lock {
             recording.close();
         }
 
-        const transaction = this.#db.multi();
+        const transaction = multiAfter(this.#db, currentWatch(this.#db));
         for (const command of recording.commands()) /** @type {any} */ (transaction).sendCommand(command);
         const replies = await commit(transaction.call("EXTEND", this.name, this.token, 0)).catch((error) => Promise.reject(this.#explain(error)));
         return replies.slice(0, -1);

@@ -1,9 +1,11 @@
 // Each form that a user of ioredis may write on the transaction of a job, a subscriber or a lock either works or throws: transactions.mjs ADDRESS.
 import assert from "node:assert/strict";
 import { Buffer } from "node:buffer";
+import { once } from "node:events";
 import { writeFileSync } from "node:fs";
 import { format, inspect } from "node:util";
 import v8 from "node:v8";
+import { Redis } from "ioredis";
 import { Call, Queue, Subscriber, connect, withLock } from "quorate";
 import { address, runAll } from "./support.mjs";
 
@@ -169,6 +171,21 @@ await runAll({
 
         for (const { transaction } of kept) assert.throws(() => transaction.incr(`${name}:n`), /has ended/);
         assert.deepEqual([kept.length, await db.get(`${name}:n`)], [4, "1"]);
+    },
+
+    async "the transaction of a lock fails if the connection has broken since WATCH"(name) {
+        const [host, port] = address.split(":");
+        for (const client of [await connect(address), new Redis({ host, port })]) {
+            await withLock(client, `${name}:lock`, async (lock) => {
+                await client.watch(name);
+                client.disconnect(true);
+                await once(client, "ready");
+                await assert.rejects(lock.transaction((transaction) => transaction.incr(name)), { name: "AbortError" });
+                await client.watch(name);
+                assert.deepEqual(await lock.transaction((transaction) => transaction.incr(name).del(name)), [1, 1]);
+            });
+            client.disconnect();
+        }
     },
 
     async "a child process refuses a transaction after WATCH, and its progress works apart from the job"(name) {
