@@ -12,13 +12,15 @@
 //   ioredis's own retries may execute them twice.
 // - A transaction that follows WATCH, or that contains anything but reads, writes, scripts and PUBLISH, is never sent again. It fails
 //   with an AbortError if its connection breaks.
+// - A transaction is discarded, and fails with an AbortError, if the connection has broken since its WATCH.
 // - If the server has forgotten the session, or the session belongs to another user, the client opens a new one and sends the commands
 //   again. The caller gets the error if an earlier attempt may have been executed, or if a later write has been executed.
 // - If a retry fails with CLUSTERDOWN, NOREPLICAS, MISCONF, OOM, OVERLOADED or LOADING, the caller gets UNKNOWN, because an earlier
-//   attempt may have been executed.
+//   attempt may have been executed. After another error or a blocking timeout, the client first uses up the number, so that a stalled
+//   node cannot execute an earlier attempt afterwards. If that fails, the caller gets UNKNOWN.
 // - `duplicate()` returns a plain Redis. Open another client instead.
 import { Buffer } from "node:buffer";
-import { Command, Redis } from "ioredis";
+import { Command, Redis, ReplyError } from "ioredis";
 
 /** The server remembers this many numbers of a session, counted back from the highest one. */
 const WINDOW = 256;
@@ -28,6 +30,8 @@ const SESSION_MS = 30 * 60 * 1000;
 const REFUSAL = /^(FORGOTTEN this session|NOPERM this ONCE session belongs to another user)/;
 /** A node can give these errors without looking up the number, so they say nothing about an earlier attempt. */
 const NOT_APPLIED = /^(?:EXECABORT [^:]*: )?(CLUSTERDOWN|NOREPLICAS|MISCONF|OOM|OVERLOADED|LOADING) /;
+/** An earlier attempt that arrives late cannot contradict these errors. */
+const FINAL = /^(?:EXECABORT [^:]*: )?(UNKNOWN|FORGOTTEN|NOCLAIM) /;
 
 const CHANGES_USER = new Set(["auth", "hello", "reset"]);
 /** These wait for the replies to all numbered commands, because a refused command must be resent in the same connection state. */
@@ -54,6 +58,8 @@ class Request {
     /** @type {string[]} The errors of the commands of a transaction, which precede that of its EXEC. */
     stepErrors = [];
     isIntercepted = false;
+    /** Whether the client has tried to use up its number. */
+    isRetired = false;
     isSettled = false;
     /** @type {(() => void) | undefined} Delivers the withheld reply to the caller. */
     deliver;
@@ -76,6 +82,8 @@ class Request {
 class Quorate extends Redis {
     /** @type {Map<string, "write" | "read">} Empty until `open` has asked the server. */
     #kinds = new Map();
+    /** @type {Set<string>} The commands that may block. */
+    #blocking = new Set();
     /** Empty if a session must be opened before the next write. */
     #session = "";
     #expires = 0;
@@ -94,7 +102,8 @@ class Quorate extends Redis {
     /** @type {WeakMap<object, Request>} Commands already passed to ioredis. It passes them to `sendCommand` again after a reconnect. */
     #dispatched = new WeakMap();
 
-    #isWatching = false;
+    /** @type {{ socket?: unknown } | undefined} The socket of the first WATCH since the last transaction. */
+    #watch;
     #isInMulti = false;
     #isRestoring = false;
     #isScheduled = false;
@@ -106,6 +115,7 @@ class Quorate extends Redis {
             const known = await db.call("COMMAND");
             db.#adopt(await db.call("ONCE"));
             for (const [name, , flags] of known) {
+                if ([...flags].includes("blocking")) db.#blocking.add(name);
                 if ([...flags].includes("write")) db.#kinds.set(name, "write");
                 else if ([...flags].includes("readonly")) db.#kinds.set(name, "read");
             }
@@ -221,7 +231,7 @@ class Quorate extends Redis {
         if (!request.isTransaction) return this.#kinds.get(nameOf(request.last)) ?? "other";
         const names = request.commands.slice(1, -1).map(nameOf);
         const onlyData = names.every((name) => this.#kinds.has(name) || PUBLISHES.has(name));
-        if (this.#isWatching || nameOf(request.last) !== "exec" || !onlyData) return "other";
+        if (this.#watch || nameOf(request.last) !== "exec" || !onlyData) return "other";
         if (names.some((name) => this.#kinds.get(name) === "write")) return "write";
         return names.some((name) => PUBLISHES.has(name)) ? "other" : "read";
     }
@@ -229,9 +239,11 @@ class Quorate extends Redis {
     #dispatch(request) {
         for (const command of request.commands) {
             const name = nameOf(command);
+            if (name === "exec" && this.#watch) this.#requireWatch(command, this.#watch);
             if (name === "multi") this.#isInMulti = true;
-            else if (ENDS_TRANSACTION.has(name)) this.#isInMulti = this.#isWatching = false;
-            else if (!this.#isInMulti && (name === "watch" || name === "unwatch")) this.#isWatching = name === "watch";
+            else if (ENDS_TRANSACTION.has(name)) [this.#isInMulti, this.#watch] = [false, undefined];
+            else if (!this.#isInMulti && name === "watch") this.#watch ??= this.#recordSocket(command);
+            else if (!this.#isInMulti && name === "unwatch") this.#watch = undefined;
             if (CHANGES_USER.has(name)) this.#session = "";
             // When a connection breaks, ioredis aborts the commands whose index does not continue a pipeline, and sends the others again.
             command.pipelineIndex = request.isTransaction && request.kind === "other" ? -1 : undefined;
@@ -239,6 +251,27 @@ class Quorate extends Redis {
         }
         if (request.kind === "write" || (request.kind === "read" && this.#inFlight.size > 0)) this.#intercept(request);
         this.#transmit(request);
+    }
+
+    /** Returns an object that gets the socket to which a command was last written. */
+    #recordSocket(command) {
+        const written = {};
+        const { toWritable } = command;
+        command.toWritable = (socket) => {
+            written.socket = this.stream;
+            return toWritable.call(command, socket);
+        };
+        return written;
+    }
+
+    /** Turns an EXEC into DISCARD on any other socket than that of its WATCH, because a new connection watches nothing. */
+    #requireWatch(command, watch) {
+        const { toWritable } = command;
+        command.toWritable = (socket) => {
+            if (this.stream === watch.socket) return toWritable.call(command, socket);
+            command.resolve = () => command.reject(Object.assign(new Error("the connection broke after WATCH"), { name: "AbortError" }));
+            return new Command("discard").toWritable(socket);
+        };
     }
 
     #transmit(request) {
@@ -291,16 +324,54 @@ class Quorate extends Redis {
                 return request.isTransaction ? line : numbered(line, each.args.length + 1, request);
             };
         }
+        const mayRunLater = () => isWrite && request.sent > 1 && !request.isRetired && this.#inFlight.has(request);
         command.resolve = (reply) => {
             // The last reply of a numbered transaction is that of its ONCE.
             const own = isWrite && request.isTransaction && Array.isArray(reply) ? reply.slice(0, -1) : reply;
-            this.#answered(request, false, () => resolve(own));
+            if (reply === null && this.#blocking.has(nameOf(command)) && mayRunLater()) this.#retire(request, () => resolve(own), reject);
+            else this.#answered(request, false, () => resolve(own));
             return command.promise;
         };
         command.reject = (error) => {
             if (isWrite && request.sent > 1) markUnknown(error, request);
-            this.#answered(request, isWrite && REFUSAL.test(error.message), () => reject(error));
+            const isRefused = isWrite && REFUSAL.test(error.message);
+            if (error.name === "ReplyError" && !isRefused && !FINAL.test(error.message) && mayRunLater()) this.#retire(request, () => reject(error), reject);
+            else this.#answered(request, isRefused, () => reject(error));
         };
+    }
+
+    /**
+     * Uses up the number of a request with a command that changes nothing, and then delivers its reply. The server records no blocking
+     * timeout, and no error that has changed nothing. A stalled node could still execute an earlier attempt.
+     */
+    async #retire(request, deliver, reject) {
+        request.isRetired = true;
+        try {
+            // The shard of the first key records the number.
+            const key = await this.#firstKey(request);
+            await this.#ask("once", [request.session, request.number, ...(key ? ["EXISTS", key] : ["PING"])]);
+            this.#answered(request, false, deliver);
+        } catch (error) {
+            // The request has a recorded reply, which this fetches.
+            if (error.message.startsWith("ERR this number was used")) return this.#transmit(request);
+            const unknown = new ReplyError(`UNKNOWN an earlier attempt may still be applied: ${error.message}`);
+            this.#answered(request, false, () => reject(unknown));
+        }
+    }
+
+    async #firstKey(request) {
+        for (const { name, args } of request.isTransaction ? request.commands.slice(1, -1) : request.commands) {
+            // ERR means that the command has no keys, or is malformed.
+            const [key] = await this.#ask("command", ["GETKEYS", name, ...args]).catch((error) => (error.message.startsWith("ERR ") ? [] : Promise.reject(error)));
+            if (key) return key;
+        }
+    }
+
+    /** Sends a command ahead of the waiting requests. */
+    #ask(name, args) {
+        const command = new Command(name, args);
+        this.#dispatch(new Request(command));
+        return command.promise;
     }
 
     /** Delivers a reply, or holds it back if the request is going to be sent again. */

@@ -27,6 +27,9 @@ class Relay:
     def __init__(self, node):
         self.node, self.requests, self.losing, self.lost = node, bytearray(), [], 0
         self.on_loss = lambda: None
+        # If set, the next request is kept in `stalled`, and its connection breaks.
+        self.stalls, self.stalled = False, b""
+        self.before_getkeys = lambda: None
         self.listener = socket.create_server(("127.0.0.1", 0), backlog=512)
         self.port = self.listener.getsockname()[1]
         threading.Thread(target=self.accept, daemon=True).start()
@@ -43,6 +46,13 @@ class Relay:
         """Makes the newest session forget all numbers that its client will use."""
         self.node.call("ONCE", self.sessions()[-1], 10**9, "DEL", "{t}nothing")
 
+    def deliver_stalled(self):
+        with socket.create_connection(self.node.address, timeout=60) as late:
+            late.sendall(self.stalled)
+            late.shutdown(socket.SHUT_WR)
+            while late.recv(1 << 20):
+                pass
+
     def accept(self):
         with contextlib.suppress(OSError):
             while True:
@@ -53,8 +63,14 @@ class Relay:
     def forward(self, source, target, is_reply):
         with source, contextlib.suppress(OSError):
             while data := source.recv(1 << 20):
+                if not is_reply and self.stalls:
+                    self.stalls, self.stalled = False, data
+                    source.shutdown(socket.SHUT_RDWR)
+                    break
                 if not is_reply:
                     self.requests += data
+                    if b"GETKEYS" in data:
+                        self.before_getkeys()
                 elif self.losing and self.losing[0] in data:
                     self.lost += 1
                     self.on_loss()
@@ -116,6 +132,38 @@ def test_a_refused_retry_has_an_unknown_outcome(node, relay, db, how):
     finally:
         node.call("CONFIG", "SET", "min-replicas-to-write", 0)
     assert db.get("hits") == b"70007"
+
+
+DEBIT = "if redis.call('GET', KEYS[1]) ~= '100' then return redis.error_reply('ERR no funds') end return redis.call('DECRBY', KEYS[1], 50)"
+UNRECORDED = {
+    "timeout": lambda db: db.blpop("work", 0.01),
+    "script": lambda db: db.eval(DEBIT, 1, "balance"),
+    "script without keys": lambda db: db.eval(DEBIT.replace("KEYS[1]", "'balance'"), 0),
+    "pipeline": lambda db: db.pipeline(transaction=False).incr("hits").blpop("work", 0.01).eval(DEBIT, 1, "balance").execute(),
+    "transaction": lambda db: db.pipeline().rename("work", "other").execute(),
+}
+
+
+@pytest.mark.parametrize("how", UNRECORDED)
+def test_a_stalled_request_has_no_effect_after_its_retry_got_a_reply(relay, db, how):
+    db.set("balance", 0)
+    relay.stalls = True
+    try:
+        assert UNRECORDED[how](db) is None
+    except redis.ResponseError as error:
+        assert re.search("no funds|no such key", str(error))
+    db.pipeline().rpush("work", "a").set("balance", 100).execute()
+    relay.deliver_stalled()
+    assert (db.llen("work"), db.get("balance")) == (1, b"100")
+
+
+@pytest.mark.parametrize("how", ["command", "pipeline"])
+def test_the_caller_gets_the_reply_of_a_stalled_request_that_runs_just_after_its_retry(node, relay, db, how):
+    db.set("balance", 0)
+    relay.stalls = True
+    relay.before_getkeys = lambda: (node.call("SET", "balance", 100), relay.deliver_stalled())
+    reply = db.eval(DEBIT, 1, "balance") if how == "command" else db.pipeline(transaction=False).eval(DEBIT, 1, "balance").execute()[0]
+    assert (reply, db.get("balance")) == (50, b"50")
 
 
 @pytest.mark.parametrize("how", ["command", "transaction"])

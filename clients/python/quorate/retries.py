@@ -21,7 +21,8 @@ again. The caller gets the error in two cases: an earlier attempt may have been 
 been executed.
 
 If a reply was lost and the last retry fails with CLUSTERDOWN, NOREPLICAS, MISCONF, OOM or OVERLOADED, the caller gets UNKNOWN, because
-an earlier attempt may have been executed.
+an earlier attempt may have been executed. If it gets another error or a blocking timeout, the client first uses up the number, so that a
+stalled node cannot execute an earlier attempt afterwards. If that fails, the caller gets UNKNOWN.
 
 A blocking command may wait for longer than the socket timeout, as long as its node answers PING on another connection.
 """

@@ -16,10 +16,17 @@ class Relay {
     requests = "";
     losing = [];
     onLoss = async () => {};
+    /** Keeps the next request in `stalled`, and breaks its connection. */
+    stalls = false;
     server = net.createServer((client) => {
         const node = net.connect(port, host);
         let isBroken = false;
-        client.on("data", (data) => {
+        client.on("data", async (data) => {
+            if (this.stalls) {
+                [this.stalls, this.stalled] = [false, data];
+                return void client.destroy();
+            }
+            if (this.beforeGetKeys && data.includes("GETKEYS")) await this.beforeGetKeys();
             this.requests += data.toString("latin1");
             node.write(data);
         });
@@ -37,6 +44,10 @@ class Relay {
 
     get sessions() {
         return [...new Set([...this.requests.matchAll(/once\r\n\$\d+\r\n(\d+)\r\n/gi)].map((match) => match[1]))];
+    }
+
+    async deliverStalled() {
+        await once(net.connect(port, host).end(this.stalled).resume(), "close");
     }
 
     /** Makes the newest session forget all numbers that its client will use. */
@@ -100,6 +111,57 @@ await scenario("transactions", async (db, relay) => {
     relay.losing.push("+OK\r\n");
     await assert.rejects(db.multi().incr("hits").exec(), /aborted/);
     assert.equal(await db.get("hits"), "4");
+});
+
+await scenario("the connection breaks between WATCH and the transaction", async (db, relay) => {
+    const increments = [
+        () => db.multi().incr("hits").exec(),
+        () => db.pipeline().multi().incr("hits").exec().exec().then((replies) => replies.at(-1)[0] && Promise.reject(replies.at(-1)[0])),
+        () => db.multi({ pipeline: false }).then(() => db.incr("hits")).then(() => db.call("EXEC")),
+    ];
+    for (const increment of increments) {
+        await db.set("hits", 70000);
+        await db.watch("hits");
+        relay.losing.push("70000");
+        await db.get("hits");
+        await db.watch("other");
+        await assert.rejects(increment(), { name: "AbortError" });
+        assert.equal(await db.get("hits"), "70000");
+
+        await db.watch("hits");
+        await increment();
+        assert.equal(await db.get("hits"), "70001");
+    }
+    // A WATCH whose reply was lost is sent again, and protects the transaction.
+    relay.losing.push("+OK\r\n");
+    await db.watch("hits");
+    assert.deepEqual(values(await db.multi().incr("hits").exec()), [70002]);
+});
+
+await scenario("a stalled node delivers a request after its retry has got a reply", async (db, relay) => {
+    const debit = "if redis.call('GET', KEYS[1]) ~= '100' then return redis.error_reply('ERR no funds') end return redis.call('DECRBY', KEYS[1], 50)";
+    const requests = [
+        [() => db.blpop("work", 0.01), null],
+        [() => db.eval(debit, 1, "balance"), "ERR no funds"],
+        [() => db.rename("work", "other"), "ERR no such key"],
+        [() => db.multi().call("ATOMIC").rename("work", "other").exec(), "EXECABORT"],
+        [() => db.eval(debit.replaceAll("KEYS[1]", "'balance'"), 0), "ERR no funds"],
+    ];
+    for (const [send, expected] of requests) {
+        await admin.del("work", "balance");
+        relay.stalls = true;
+        const outcome = await send().catch((error) => error.message.slice(0, expected?.length));
+        assert.equal(outcome, expected);
+        await admin.multi().rpush("work", "a").set("balance", 100).exec();
+        await relay.deliverStalled();
+        assert.deepEqual([await db.llen("work"), await db.get("balance")], [1, "100"]);
+    }
+
+    // The first attempt wins after the retry has failed, so the caller gets its reply.
+    await admin.del("balance");
+    relay.stalls = true;
+    relay.beforeGetKeys = () => admin.set("balance", 100).then(() => relay.deliverStalled());
+    assert.deepEqual([await db.eval(debit, 1, "balance"), await db.get("balance")], [50, "50"]);
 });
 
 await scenario("a forgotten session", async (db, relay) => {

@@ -14,7 +14,7 @@ from .._process.fork import on_fork
 from .blocking import allow_blocking
 from .protocol import Command, keep_watch, name_of, words
 from .runtime import Runtime
-from .sessions import CHANGES_CONNECTION, CHANGES_USER, Batches, Call, Kind, Sessions, kinds_of, one_caller_first
+from .sessions import CHANGES_CONNECTION, CHANGES_USER, Batches, Call, Kind, Sessions, kinds_of, one_caller_first, retire, unknown_outcome
 
 
 class NumberedClient:
@@ -82,8 +82,9 @@ class NumberedClient:
         if call is None or getattr(conn, "quorate_in_multi", False):
             return send(waiting, command_name, *args, **options)
         return runtime.drive(call.run(
-            lambda: runtime.resolve(send(conn, "ONCE", "ONCE")),
+            lambda *line, **flags: runtime.resolve(send(conn, "ONCE", *line, **flags)),
             lambda prefix: runtime.resolve(send(waiting, command_name, *prefix, *words(args), **options)),
+            [args],
         ))
 
     async def _kind(self, name: str) -> Kind:
@@ -152,7 +153,7 @@ class NumberedPipeline:
         async def send(number: Sequence[Any]) -> Any:
             return (await self._runtime.resolve(self._base._execute_transaction(connection, [*commands, (number, {})], raise_on_error)))[:-1]
 
-        return self._runtime.drive(self._call.run(functools.partial(self._open_session, connection), send))
+        return self._runtime.drive(self._call.run(functools.partial(self._ask, connection), send, [args for args, _ in commands]))
 
     def _execute_pipeline(self, connection: Any, commands: Any, raise_on_error: bool) -> Any:
         waiting = allow_blocking(self._runtime, self, connection, zip(self._names, (args for args, _ in commands)))
@@ -160,13 +161,24 @@ class NumberedPipeline:
             return self._base._execute_pipeline(waiting, commands, raise_on_error)
         return self._runtime.drive(self._send_batches(waiting, commands, raise_on_error))
 
-    async def _open_session(self, connection: Any) -> Any:
-        return await self._runtime.resolve(self._base._send_command_parse_response(connection, "ONCE", "ONCE"))
+    async def _ask(self, connection: Any, *line: Any, **options: Any) -> Any:
+        """Returns the unparsed reply, because redis-py has no callback for ONCE."""
+        return await self._runtime.resolve(self._base._send_command_parse_response(connection, "ONCE", *line, **options))
+
+    async def _final_reply(self, connection: Any, prefix: Sequence[Any], command: Command, reply: Any) -> Any:
+        """Makes sure that no earlier attempt contradicts the reply. No error is raised, because the batch cannot be sent again."""
+        args, options = command
+        try:
+            if await retire(functools.partial(self._ask, connection), prefix, [args]):
+                return reply
+            return await self._runtime.resolve(self._base._send_command_parse_response(connection, args[0], *prefix, *words(args), **options))
+        except redis.RedisError as error:
+            return error if isinstance(error, redis.ResponseError) else unknown_outcome(error)
 
     async def _send_batches(self, connection: Any, commands: list[Command], raise_on_error: bool) -> list[Any]:
         batches, resolve, parse = self._batches, self._runtime.resolve, self._base.parse_response
         while batches.advance():
-            numbers = await self._call.attempt(len(batches.writes()), functools.partial(self._open_session, connection))
+            numbers = await self._call.attempt(len(batches.writes()), functools.partial(self._ask, connection, "ONCE"))
             await resolve(connection.send_packed_command(connection.pack_commands(batches.lines(commands, numbers))))
             for at in batches.pending:
                 args, options = commands[at]
@@ -174,6 +186,9 @@ class NumberedPipeline:
                     batches.replies[at] = await resolve(parse(connection, args[0], **options))
                 except redis.ResponseError as error:
                     batches.replies[at] = error
+            for offset, at in enumerate(batches.writes()):
+                if self._call.may_run_later(batches.replies[at], commands[at][0]):
+                    batches.replies[at] = await self._final_reply(connection, numbers.prefix(offset), commands[at], batches.replies[at])
             batches.settle()
         if raise_on_error:
             self._base.raise_first_error(commands, batches.replies)

@@ -11,7 +11,8 @@ from typing import Any
 
 import redis
 
-from .protocol import Command, error_code, words
+from .blocking import block_seconds
+from .protocol import RAW, Command, error_code, name_of, words
 from .runtime import Runtime
 
 # The server remembers this many numbers of a session, counted back from the highest one.
@@ -28,6 +29,8 @@ _PUBLISHES = {"publish", "spublish"}
 _REFUSALS = ("FORGOTTEN this session", "this ONCE session belongs to another user")
 # A node can give these errors without looking up the number, so they say nothing about an earlier attempt.
 _NOT_APPLIED = ("CLUSTERDOWN", "NOREPLICAS", "MISCONF", "OOM", "OVERLOADED")
+# An earlier attempt that arrives late cannot contradict these errors.
+_FINAL = ("UNKNOWN", "FORGOTTEN", "NOCLAIM")
 
 
 class Kind(enum.Enum):
@@ -39,6 +42,38 @@ class Kind(enum.Enum):
 def _is_refusal(reply: object) -> bool:
     """Whether the server has rejected the session. It has not executed this attempt."""
     return isinstance(reply, redis.ResponseError) and str(reply).startswith(_REFUSALS)
+
+
+async def retire(ask: Callable[..., Awaitable[Any]], prefix: Sequence[Any], lines: Sequence[Sequence[Any]]) -> bool:
+    """Uses up a number with a command that changes nothing. Returns False if the number has a recorded reply.
+
+    The server records no blocking timeout, and no error that has changed nothing. A stalled node could still execute an earlier attempt.
+    """
+    try:
+        # The shard of the first key records the number.
+        key = await _first_key(ask, lines)
+        await ask(*prefix, *(["PING"] if key is None else ["EXISTS", key]))
+    except redis.RedisError as error:
+        if str(error).startswith("this number was used"):
+            return False
+        raise unknown_outcome(error) from error
+    return True
+
+
+async def _first_key(ask: Callable[..., Awaitable[Any]], lines: Sequence[Sequence[Any]]) -> bytes | None:
+    for line in lines:
+        try:
+            for key in await ask("COMMAND", "GETKEYS", *words(line), **RAW):
+                return bytes(key)
+        except redis.ResponseError as error:
+            # The command has no keys, or is malformed.
+            if error_code(error) != "ERR":
+                raise
+    return None
+
+
+def unknown_outcome(cause: object) -> redis.ResponseError:
+    return redis.ResponseError(f"UNKNOWN an earlier attempt may still be applied: {cause}")
 
 
 @contextlib.asynccontextmanager
@@ -149,16 +184,37 @@ class Call:
         self._is_renewed = True
         return True
 
-    async def run(self, begin: Callable[[], Awaitable[int]], send: Callable[[tuple[str, int, int]], Awaitable[Any]]) -> Any:
-        """Sends one command or one transaction."""
+    def may_run_later(self, reply: Any, args: Sequence[Any] = ()) -> bool:
+        """Whether an attempt got no reply, and the server may not have recorded this one. `args` is the command, unless it is in a transaction."""
+        if self._reservation is None or self._reservation.sent - self._reservation.not_applied <= 1:
+            return False
+        if isinstance(reply, redis.ResponseError):
+            return error_code(reply) not in _NOT_APPLIED + _FINAL and not _is_refusal(reply)
+        return bool(args) and not reply and block_seconds(name_of(args), args) > 0
+
+    async def run(
+        self, ask: Callable[..., Awaitable[Any]], send: Callable[[tuple[str, int, int]], Awaitable[Any]], lines: Sequence[Sequence[Any]]
+    ) -> Any:
+        """Sends one command or one transaction, which consists of `lines`. `ask` sends any other command on the same connection."""
         while True:
-            reservation = await self.attempt(1, begin)
+            reservation = await self.attempt(1, lambda: ask("ONCE"))
             try:
-                return await send(reservation.prefix())
+                reply = await send(reservation.prefix())
             except redis.ResponseError as error:
                 reservation.not_applied += error_code(error) in _NOT_APPLIED
-                if not (_is_refusal(error) and self.renew()):
+                if _is_refusal(error) and self.renew():
+                    continue
+                if not self.may_run_later(error):
                     raise
+                if await retire(ask, reservation.prefix(), lines):
+                    # If redis-py retries after this error, it needs a new number.
+                    self.finish()
+                    raise
+            else:
+                if not self.may_run_later(reply, lines[0]) or await retire(ask, reservation.prefix(), lines):
+                    return reply
+            # This fetches the recorded reply.
+            return await send(reservation.prefix())
 
     async def after_retries(self, attempts: Callable[[], Awaitable[Any]]) -> Any:
         """Runs redis-py's retry loop, which needs the original errors for `retry_on_error`, and translates the last one."""
