@@ -246,6 +246,9 @@ def test_a_switchover_does_not_depend_on_a_drained_node(make_cluster):
     for node in (first, second):
         east.call("QUORATE", "NODE", "DRAIN", node.number, timeout=60)
     refused(east, "only 0 of the 2 data nodes of west are not drained", "QUORATE", "REGION", "SWITCH", "west")
+    eventually(lambda: first.call("DBSIZE") == 0, "a standby node follows the primary")
+    refused(first, "only 0 of the 2 data nodes of west are not drained", "QUORATE", "REGION", "TAKEOVER", "east", "FORCE")
+    assert east.call("SET", "still", "primary") == "OK"
 
     east.call("QUORATE", "NODE", "RESUME", second.number)
     order(east, "SWITCH", "west")

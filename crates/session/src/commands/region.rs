@@ -123,7 +123,10 @@ async fn change_standby(
                 && node.cluster.regions().iter().any(is_live_primary) =>
         {
             match maintenance::announced(node, node.cluster.switch_region(&own)).await {
-                Err(_) => node.cluster.take_over_from(region).await,
+                // Only a primary that has failed meanwhile is fenced. Any other refusal is the answer.
+                Err(_) if !node.cluster.consensus().is_current().await => {
+                    node.cluster.take_over_from(region).await
+                }
                 switched => switched,
             }
         }
