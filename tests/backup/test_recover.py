@@ -283,5 +283,6 @@ def test_only_the_same_recovery_continues_with_the_directory_of_an_interrupted_o
         code, text = run(*other)
         assert code != 0 and f"with --before {point}" in text and "dropped-1" in text, text
     assert run(*line, "--before", point)[0] == 0
+    assert [copy.name for copy in node.folder.glob("dropped-*")] == ["dropped-1"]
     node.restart()
     assert has_entries(node)

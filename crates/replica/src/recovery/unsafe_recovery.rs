@@ -320,11 +320,13 @@ pub async fn accept_loss_replacing(
     // Run all checks, and copy what will be dropped, before the identity or the log changes.
     let before = inspect(env, dir)?;
     let ends = consistent_cut(env, dir, point)?;
-    let copy = keep_dropped(env, dir, &before, &ends, point).await?;
-    let unfinished = match (Unfinished::to(env, dir, point)?, copy) {
-        (None, Some(copy)) => Some(Unfinished::begin(env, dir, &copy, point)?),
-        (earlier, _) => earlier,
-    };
+    // The marker follows a complete copy of the original files, so a later attempt needs none.
+    let mut unfinished = Unfinished::to(env, dir, point)?;
+    if unfinished.is_none()
+        && let Some(copy) = keep_dropped(env, dir, &before, &ends, point).await?
+    {
+        unfinished = Some(Unfinished::begin(env, dir, &copy, point)?);
+    }
 
     // Leave the old cluster before the log changes, so that no old member ever sees a forced log.
     let identity = Identity::open(env, dir)?;
