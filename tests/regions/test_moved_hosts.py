@@ -47,8 +47,7 @@ def test_a_node_leaves_only_once_the_other_voters_have_its_changesets(region):
     eventually(lambda: west.call("GET", "unsent") == b"in the gap", "west gets the write", timeout=120)
 
 
-def test_a_node_that_is_down_with_the_only_changesets_stays_until_a_takeover(region):
-    east, new, west = start_with_gap(region)
+def lose_old_nodes(east, new):
     for node in east.nodes[:2]:
         with contextlib.suppress(ErrorReply):
             new[0].call("QUORATE", "NODE", "DRAIN", node.number, timeout=120)
@@ -59,6 +58,11 @@ def test_a_node_that_is_down_with_the_only_changesets_stays_until_a_takeover(reg
         node.call("CONFIG", "SET", *SECRET.split("="))
 
     eventually(lambda: "no node provides them" in str(new[0].status()), "the nodes report the loss", timeout=120)
+
+
+def test_a_node_that_is_down_with_the_only_changesets_stays_until_a_takeover(region):
+    east, new, west = start_with_gap(region)
+    lose_old_nodes(east, new)
     with new[0].connect(timeout=120) as connection:
         refused(connection, "nothing was changed: no other running node .* TAKEOVER", "QUORATE", "NODE", "REMOVE", 1)
 
@@ -67,3 +71,11 @@ def test_a_node_that_is_down_with_the_only_changesets_stays_until_a_takeover(reg
     west.restart()
     order(west, "JOIN", f"127.0.0.1:{new[0].port}")
     assert west.call("GET", "unsent") == b"in the gap"
+
+
+def test_a_forced_recovery_removes_the_nodes_with_the_only_changesets(region):
+    east, new, _ = start_with_gap(region)
+    lose_old_nodes(east, new)
+
+    assert new[0].call("QUORATE", "RECOVER", "ACCEPT-LOSS", 1, 2, timeout=120) == []
+    assert sorted(new[0].members()) == [node.number for node in new]

@@ -28,7 +28,7 @@ pub const LOST_CHANGESETS_ADVICE: &str = "Start the nodes of this region that ar
 
 impl Cluster {
     /// Records that this node has all changesets that the state at log index `index` retains. `None` means
-    /// that it lacks some.
+    /// that it lacks some which another region may need.
     pub fn set_changesets_complete(&self, index: Option<u64>) {
         self.inner.changesets_complete.store(index.unwrap_or(0), Ordering::Relaxed);
     }
