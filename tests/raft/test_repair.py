@@ -407,3 +407,36 @@ def test_a_cut_log_does_not_wait_for_a_voter_that_was_removed_in_the_lost_part(m
     damaged.restart()
     assert "the log was cut there" in damaged.log()
     eventually(lambda: damaged.call("GET", "last") == b"1", "the two voters elect a leader")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("lost", ["all entries", "the join"])
+def test_two_voters_elect_a_leader_although_the_cut_log_does_not_name_the_other(make_cluster, lost):
+    cluster = make_cluster().start(1)
+    founder = cluster.leader()
+    fill(founder)
+    joined = cluster.add()
+    joined.wait_answers()
+    eventually(lambda: founder.call("QUORATE", "NODE", "PROMOTE", joined.number, timeout=60), "it votes")
+    cluster.wait_voters(2)
+    assert founder.call("SET", "last", 1) == "OK"
+
+    damaged = founder if lost == "the join" else joined
+    peers = (damaged.folder / "peers").read_text()
+    # Without a running leader, an election is needed.
+    for node in cluster.nodes:
+        node.terminate()
+    if lost == "the join":
+        erase_sector(damaged, b"<100>")
+    else:
+        with min(damaged.folder.glob("log/*.log")).open("r+b") as file:
+            file.write(bytes(8192))
+    for node in cluster.nodes:
+        node.launch()
+
+    eventually(lambda: damaged.call("GET", "last") == b"1", "the two voters elect a leader")
+    assert "the log was cut there" in damaged.log()
+    eventually(lambda: is_ready(damaged), "it votes again")
+    assert damaged.call("DBSIZE") == KEYS + 1
+    assert (damaged.folder / "peers").read_text() == peers
+    cluster.assert_digests_equal()

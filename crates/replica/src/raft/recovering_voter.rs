@@ -87,6 +87,9 @@
 //! longest log, in which it and the polling node are the only voters. No election and no commit can have
 //! followed without that node, so it has every committed entry. The same fact has allowed the cut.
 //!
+//! The cut log may not name that node, or any node. So the last candidate is polled too. Its response counts
+//! only if it shows such a pair: a cut log alone never justifies a vote.
+//!
 //! # Lost votes
 //!
 //! If the vote file itself is damaged, the node could vote twice in a term, or acknowledge an old leader's
@@ -155,13 +158,18 @@ pub(crate) enum NoFloor {
 }
 
 impl NoFloor {
-    /// The reason, if the operator may have to act.
-    fn reason_for_operator(self) -> Option<&'static str> {
+    /// The reason and the remedy, if the operator may have to act.
+    fn warning(self) -> Option<&'static str> {
         match self {
-            Self::MajorityDiscarded => Some("a majority of the voters has lost log entries to damage"),
-            Self::OnlyVoterDistrusted => {
-                Some("this node is the only voter in its log, and lacks acknowledged entries")
-            }
+            Self::MajorityDiscarded => Some(
+                "a majority of the voters in this node's log has lost log entries to damage, so no leader is \
+                 elected. A cut log may not name all members: start every node. If no leader follows, \
+                 compare all data directories with `quorate recover`, and recover only the most recent one",
+            ),
+            Self::OnlyVoterDistrusted => Some(
+                "this node is the only voter in its log, and lacks acknowledged entries, so no leader is \
+                 elected. See `quorate recover`",
+            ),
             Self::Changed | Self::HasLeader | Self::TrustedMajority | Self::NoVoter => None,
         }
     }
@@ -291,6 +299,8 @@ pub(crate) struct LogTrust {
     floor: Mutex<Option<VoteFloor>>,
     /// The last term in which this node started a leadership transfer.
     resigned: AtomicU64,
+    /// The node that has last asked for a vote, or 0.
+    candidate: AtomicU64,
 }
 
 impl LogTrust {
@@ -305,6 +315,7 @@ impl LogTrust {
             vote_known: AtomicBool::new(!doubts.vote),
             floor: Mutex::default(),
             resigned: AtomicU64::new(0),
+            candidate: AtomicU64::new(0),
         }
     }
 
@@ -332,6 +343,11 @@ impl LogTrust {
     pub(crate) fn resign(&self, term: u64) {
         inject!(RecoveringVotersAwaitOldLeader => return);
         self.resigned.store(term, Ordering::Relaxed);
+    }
+
+    /// Records a request for a vote. A cut log may not name its sender.
+    pub(super) fn note_candidate(&self, id: NodeId) {
+        self.candidate.store(id, Ordering::Relaxed);
     }
 
     /// Whether this node may take part in Raft at all: acknowledge, vote or follow a leader.
@@ -482,6 +498,9 @@ impl Consensus {
         let me = self.identity.node_id();
         let own = log_status(&self.raft, self.identity.run(), trust).await.ok_or_else(|| vec![me])?;
         let mut round = Round::from([(me, own)]);
+        if let Some(pair) = self.poll_unlisted_candidate(trust, &round).await {
+            return Ok(pair);
+        }
 
         // Each response may name further voters.
         loop {
@@ -506,6 +525,29 @@ impl Consensus {
         }
     }
 
+    /// Polls the last candidate if this node's log was cut and does not name it as a voter. `own` has only
+    /// this node's response. Returns a round if the two are the only voters, and the candidate has every
+    /// committed entry.
+    async fn poll_unlisted_candidate(&self, trust: &LogTrust, own: &Round) -> Option<Round> {
+        let me = self.identity.node_id();
+        let id = trust.candidate.load(Ordering::Relaxed);
+        if id == 0 || !own[&me].doubts.discarded || required(me, own).contains(&id) {
+            return None;
+        }
+
+        let mut round = own.clone();
+        if let Some(Response::LogStatus(status)) = self.peers.call_unlisted(id, Request::LogStatus).await {
+            round.insert(id, status);
+        }
+        if pair_with_complete_log(me, &round).is_some() {
+            return Some(round);
+        }
+
+        // The next poll waits for its next campaign.
+        trust.note_candidate(0);
+        None
+    }
+
     /// Sets or drops the floor after two complete rounds.
     async fn update_floor(&self, trust: &LogTrust, first: &Round, second: &Round, logger: &mut DedupLogger) {
         // The node must leave every term in which it may have voted before it votes again.
@@ -526,8 +568,8 @@ impl Consensus {
         let floor = match floor(me, first, second) {
             Ok(floor) => floor,
             Err(no_floor) => {
-                if let Some(reason) = no_floor.reason_for_operator() {
-                    logger.warn(format!("{reason}, so no leader is elected. See `quorate recover`"));
+                if let Some(warning) = no_floor.warning() {
+                    logger.warn(warning.to_owned());
                 }
                 return self.drop_floor(trust);
             }
@@ -759,6 +801,31 @@ mod tests {
             round(cut, trusted, &[&[1, 2, 4]]),
         ] {
             assert!(required(1, &undecided).contains(&3));
+        }
+    }
+
+    #[test]
+    fn a_log_without_the_other_voter_votes_only_for_a_complete_pair() {
+        let cut = LogDoubts { discarded: true, ..LogDoubts::default() };
+        let with_voters = |status, voters: &[NodeId]| {
+            let members = BTreeSet::from_iter(voters.iter().copied());
+            LogStatus { voters: vec![members.clone()], members, ..status }
+        };
+        let empty = LogStatus { last: None, ..with_voters(node(1, 2, 0, cut), &[]) };
+        let founder = with_voters(node(1, 1, 1, cut), &[1]);
+
+        for own in [empty, founder] {
+            let alone = Round::from([(1, own.clone())]);
+            assert!(floor(1, &alone, &alone).is_err());
+
+            let round = |doubts, voters: &[NodeId]| {
+                Round::from([(1, own.clone()), (2, with_voters(node(1, 2, 20, doubts), voters))])
+            };
+            let pair = round(LogDoubts::default(), &[1, 2]);
+            assert!(pair_with_complete_log(1, &pair).is_some());
+            assert_eq!(floor(1, &pair, &pair).unwrap().last, log_id(2, 20));
+            assert!(pair_with_complete_log(1, &round(UNSYNCED, &[1, 2])).is_none());
+            assert!(pair_with_complete_log(1, &round(LogDoubts::default(), &[1, 2, 3])).is_none());
         }
     }
 

@@ -144,8 +144,10 @@ impl Consensus {
     pub(super) fn record_peers(&self, written: &mut Option<String>) {
         let me = self.identity.node_id();
         let members = self.own_view().members;
-        // A log that does not name this node yet must not replace the addresses that a repair needs.
-        if !members.contains_key(&me) {
+        // A log that is cut, or does not name this node yet, must not replace the addresses that a repair
+        // needs.
+        if !members.contains_key(&me) || self.trust.doubts().discarded {
+            *written = None;
             return;
         }
 

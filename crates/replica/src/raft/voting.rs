@@ -28,6 +28,7 @@ impl RpcServer {
     }
 
     pub(super) async fn handle_pre_vote(&self, request: VoteRequest<TypeConfig>) -> Response {
+        self.trust.note_candidate(request.vote.leader_id.voted_for);
         if !self.may_vote(&request, false) {
             return self.deny_vote().await;
         }

@@ -9,11 +9,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use quorate_env::{Stream, timeout};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::frame::{append_message, read_small};
 use super::handshake::{self};
+use super::messages::{Request, Response};
 use super::{Class, Denied, Dialer, JOIN_BYTES_MAX, Peers};
 use crate::codec::{decode, encode};
 use crate::identity::credentials::{Credentials, HelloExtension};
@@ -63,6 +66,35 @@ impl Peers {
             Ok(there)
         };
         timeout(DISCOVERY_TIMEOUT, asked).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    }
+
+    /// Sends a request to a node that the log of this shard may not list. Without a route, shard 0 tries all
+    /// candidate addresses. The handshake fails at those of other nodes.
+    pub(crate) async fn call_unlisted(&self, to: NodeId, request: Request) -> Option<Response> {
+        if self.addr_of(to).is_ok() || !self.identity().is_shard_zero() {
+            return self.call(to, request, DISCOVERY_TIMEOUT).await.ok();
+        }
+
+        let mut calls = FuturesUnordered::new();
+        for addr in self.candidate_addrs() {
+            calls.push(timeout(DISCOVERY_TIMEOUT, self.call_at(to, addr, &request)));
+        }
+        while let Some(outcome) = calls.next().await {
+            if let Ok(Ok(response)) = outcome {
+                return Some(response);
+            }
+        }
+        None
+    }
+
+    /// Sends one request of shard 0 to node `to`, if it is at `addr`.
+    async fn call_at(&self, to: NodeId, addr: String, request: &Request) -> io::Result<Response> {
+        // Other nodes report this node's address too. It would log a refusal of itself.
+        let (there, _) = self.dialer.identify(to, &addr).await?;
+        if there.incarnation == self.identity().incarnation() {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        self.dialer.dial(to, &addr, Class::Control).await?.call_once(request).await
     }
 
     /// Records candidate addresses that another node reported. They are not trusted: the node at each is

@@ -39,7 +39,10 @@ impl Consensus {
         while !self.may_campaign() {
             clock::sleep(self.timing.heartbeat).await;
         }
-        if let Some(first) = bootstrap_from {
+        // A cut log only looks like that of a new shard, and elects no leader by itself.
+        if let Some(first) = bootstrap_from
+            && !trust.doubts().discarded
+        {
             self.favor_preferred_leader(&first).await;
         }
 
@@ -47,6 +50,10 @@ impl Consensus {
             if !trust.is_trusted() {
                 self.raft.runtime_config().elect(false);
                 self.recover_voter(&trust).await;
+                // The members of a cut log were not recorded.
+                if self.doubts.discarded && self.identity.is_shard_zero() {
+                    self.record_peers(&mut None);
+                }
             }
             self.raft.runtime_config().elect(true);
 
