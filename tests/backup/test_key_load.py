@@ -121,3 +121,26 @@ def test_a_stalled_load_changes_nothing_after_another_has_ended(waiting, tmp_pat
         stalled.cont()
         read_replies(loader, first_chunk)
     assert eventually(lambda: other.call("MGET", "balance", "name"), "the cluster serves") == [b"100", b"second"]
+
+
+@pytest.mark.extended
+def test_a_capture_records_the_keys_that_expire_during_the_load(make_cluster, tmp_path):
+    old, new = make_cluster().start(1).nodes[0], make_cluster()
+    streams = [f"changes{n}" for n in range(8)]
+    for stream in streams:
+        old.call("XCFGSET", stream, "CAPTURE", "user:*")
+    for n in range(40):
+        old.call("SET", f"page:{n}", "x" * 500_000)
+        old.call("SET", f"user:{n}", 1)
+    old.call("EVAL", "for n = 0, 39 do redis.call('PEXPIRE', 'user:' .. n, 3000) end", 0)
+    assert run("backup", "--addr", f"{old.host}:{old.port}", "--to", tmp_path / "backups")[0] == 0
+    assert run("restore", tmp_path / "backups", "--data-dir", new.folder / "node1", "--keys-to", tmp_path / "keys")[0] == 0
+    eventually(lambda: old.call("DBSIZE") == 48, "the TTLs have passed")
+
+    node = new.add(join=False)
+    wait_started(node)
+    load(node, (tmp_path / "keys").read_bytes())
+    eventually(lambda: node.call("DBSIZE") == 48, "the restored keys have expired")
+    node.call("SET", "user:new", 1)
+    # Each old key has three entries: set, expire and expired.
+    assert [node.call("XLEN", stream) for stream in streams] == [3 * 40 + 1] * len(streams)

@@ -679,3 +679,27 @@ fn documents_and_filters_are_captured_with_small_payloads() {
         assert!(last.ends_with(&format!(r#""key", "{key}"{dump}]]]"#)), "{last}");
     }
 }
+
+#[test]
+fn it_outlives_an_expiry_while_the_keys_of_a_restore_are_loaded() {
+    let mut server = Server::new();
+    let run =
+        |server: &mut Server, line: &str| server.run(&Vec::from_iter(line.split(' ').map(str::as_bytes)));
+    for line in ["XCFGSET log CAPTURE user:*", "XADD plain * a b", "SET user:1 a"] {
+        run(&mut server, line);
+    }
+
+    let mut drained = 0;
+    let count = |_: &[u8], _| {
+        drained += 1;
+        Ok::<(), ()>(())
+    };
+    server.keyspace.drain_keys(count).unwrap();
+    assert_eq!((drained, server.keyspace.keys()), (2, 1));
+
+    server.keyspace = server.keyspace.reloaded().unwrap();
+    run(&mut server, "SET user:2 a");
+    server.time_ms += 20;
+    run(&mut server, "PEXPIREAT user:2 1");
+    assert_eq!(run(&mut server, "XLEN log"), "3");
+}

@@ -116,5 +116,8 @@ pub(super) fn write(
     // The restored cluster waits for this file, so its name must be durable first.
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?;
+
+    // The streams of captures have stayed in the state.
+    key_count += state.keys();
     Ok((state, key_count))
 }

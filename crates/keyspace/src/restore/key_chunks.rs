@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::command::internal::participant::{Step, put_step, take_step};
 use crate::state::keyspace::Keyspace;
+use crate::state::observers::change_capture::CaptureTarget;
 use crate::state::snapshots::contents::put_whole;
 use crate::state::storage::database::Database;
 
@@ -54,22 +55,38 @@ pub fn progress_step(id: &[u8], next: Option<u64>) -> Vec<u8> {
 }
 
 impl Keyspace {
-    /// Removes all keys from a state that will seed a new cluster. Calls `f` with the step that stores each,
+    /// Removes the keys from a state that will seed a new cluster. Calls `f` with the step that stores each,
     /// and whether it is a queue.
+    ///
+    /// The streams of captures stay. Keys expire during the load, and a capture ends if it finds no stream.
     ///
     /// # Errors
     /// The first error of `f`.
     pub fn drain_keys<E>(&mut self, mut f: impl FnMut(&[u8], bool) -> Result<(), E>) -> Result<(), E> {
         let (mut value, mut step) = (Vec::new(), Vec::new());
+        let captures = self.events.cdc.captures.clone();
         for db in 0..self.databases() {
-            let database = std::mem::replace(&mut self.databases[db], Database::new());
+            let mut database = std::mem::replace(&mut self.databases[db], Database::new());
             // A replay of lost writes needs these to recognize deleted keys.
             let empty = &mut self.databases[db];
             empty.watch_versions.clone_from(&database.watch_versions);
             (empty.flushed_version, empty.swapped_version) =
                 (database.flushed_version, database.swapped_version);
 
-            for (_, record) in database.table.iter_from(0).filter(|(_, record)| !self.is_expired(record)) {
+            for capture in captures.iter().filter(|it| it.db == db && it.into != CaptureTarget::Queue) {
+                let hash = self.hash(&capture.key);
+                if let Some(stream) = database.remove(hash, &capture.key) {
+                    self.databases[db].insert(hash, stream);
+                }
+            }
+
+            for (_, record) in database.table.iter_from(0) {
+                // The expiry of a captured key has yet to be recorded.
+                let is_captured = || captures.iter().any(|it| it.matches(db, record.key.as_bytes()));
+                if self.is_expired(record) && !is_captured() {
+                    continue;
+                }
+
                 value.clear();
                 step.clear();
                 put_whole(&mut value, &record.value);
