@@ -1,15 +1,17 @@
-"""No command runs without the SELECT, MULTI or WATCH that a loading node has refused."""
+"""No command runs without the SELECT, MULTI or WATCH that a loading node has refused. Subscriptions wait for it."""
+
+import socket
 
 import pytest
 from support.cluster import eventually
-from support.resp_client import ErrorReply
+from support.resp_client import ErrorReply, encode
 
 SET = ("SET", "k", "v")
 
 # What a client sends while the node is loading, what it sends afterwards, and the database that then has the key.
 CLOSED = [
     ([("SELECT", 1)], [SET]),
-    ([("SELECT", 1)], [("INFO",), ("PING",), ("CLIENT", "SETNAME", "app"), SET]),
+    ([("SELECT", 1)], [("PING",), ("CLIENT", "SETNAME", "app"), SET]),
     ([("SELECT", 1)], [("MULTI",), SET, ("EXEC",)]),
     ([("SELECT", 1)], [("MULTI",), ("SELECT", 1), ("DISCARD",), SET]),
     ([("SELECT", 1)], [("EVAL", "return redis.call('SET', KEYS[1], 'v')", 1, "k")]),
@@ -25,6 +27,10 @@ CLOSED = [
     ([("WATCH", "k")], [("WATCH", "other"), ("MULTI",), SET, ("EXEC",)]),
     ([("CLIENT", "TRACKING", "ON")], [("GET", "k"), SET]),
     ([("CLIENT", "REPLY", "OFF")], [SET]),
+    ([("MULTI",)], [("SUBSCRIBE", "news")]),
+    ([("SELECT", 1)], [("INFO",)]),
+    ([("SELECT", 1)], [("MULTI",)]),
+    ([("SELECT", 1)], [("SUBSCRIBE", "news"), ("UNSUBSCRIBE", "news"), SET]),
 ]
 KEPT = [
     ([("GET", "k")], [SET], 0),
@@ -90,3 +96,36 @@ def test_the_check_finds_a_write_to_the_wrong_database(make_cluster, bug):
     node, (connection,) = connections_through_loading(cluster, [CLOSED[0][0]])
     with connection:
         assert (is_closed_by(connection, CLOSED[0][1]), take_key(node)) == (False, [0])
+
+
+@pytest.mark.extended
+def test_a_subscription_waits_until_the_node_has_caught_up(cluster):
+    # The refused SELECT affects no subscription.
+    node, (selecting,) = connections_through_loading(cluster, [[("SELECT", 3)]])
+    with selecting:
+        assert selecting.call("SUBSCRIBE", "news") == [b"subscribe", b"news", 1]
+
+    node.call("ACL", "SETUSER", "default", "resetchannels", "&news")
+    for each in cluster.nodes:
+        each.kill()
+    node.launch()
+    eventually(lambda: node.connect(timeout=1), "it takes connections")
+    cases = [("SUBSCRIBE", "news"), ("PSUBSCRIBE", "news"), ("SSUBSCRIBE", "news"), ("SUBSCRIBE", "secrets")]
+    connections = [node.connect(timeout=60) for _ in cases]
+    for connection, case in zip(connections, cases, strict=True):
+        connection.sock.sendall(encode("GET", "k") + encode(*case))
+        assert connection.receive().code == "LOADING"
+
+    with node.connect() as leaving:
+        leaving.send("SUBSCRIBE", "news")
+        leaving.sock.shutdown(socket.SHUT_WR)
+        assert leaving.sock.recv(1) == b"", "a client that has left keeps no connection"
+
+    for other in cluster.others(node):
+        other.launch()
+    *accepted, denied = [connection.receive() for connection in connections]
+    assert accepted == [[name.lower().encode(), b"news", 1] for name, _ in cases[:3]] and denied.code == "NOPERM"
+    eventually(lambda: node.call("PUBLISH", "news", "back") == 2, "both subscribers count")
+    assert connections[0].receive() == [b"message", b"news", b"back"]
+    for connection in connections:
+        connection.close()

@@ -76,7 +76,7 @@ pub(crate) enum Dispatch {
     Soon,
     /// The command is large. It is already counted as in flight, and [`State::submit_large`] must submit it.
     Large,
-    /// Dispatch it again when CLIENT PAUSE has ended.
+    /// Dispatch it again when CLIENT PAUSE has ended, or the node has caught up.
     WhenResumed,
     /// Dispatch it again when all subscriptions of the connection have been removed.
     WhenUnsubscribed,
@@ -351,15 +351,25 @@ impl State {
     }
 
     /// Until the node has caught up it serves only status commands, and only to clients that the cached users
-    /// permit.
+    /// permit. Subscriptions wait, and are checked afterwards.
     fn check_while_loading(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
         if command.flags.contains(Flags::NO_AUTH) {
             return None;
         }
-        let Some(users) = self.node.known_users() else { return Some(self.refuse(&LOADING)) };
-        if !self.connection.auth.authenticated.get() && !users.allows_anonymous() {
+
+        let users = self.node.known_users();
+        let needs_password = users.as_ref().is_some_and(|users| !users.allows_anonymous());
+        if needs_password && !self.connection.auth.authenticated.get() {
             return Some(self.refuse_or_abort(command, &NOAUTH));
         }
+
+        // Redis accepts a subscription while it loads, so libraries never repeat a refused one.
+        let subscribes = matches!(command.control, Control::Subscribe(_));
+        if subscribes && !self.node.is_witness && self.refused_setup.allows_subscriptions() {
+            return Some(Dispatch::WhenResumed);
+        }
+
+        let Some(users) = users else { return Some(self.refuse(&LOADING)) };
         if !runs_while_loading(command, args) || commands::asks_leader(&self.node, command, args) {
             return Some(self.refuse(&LOADING));
         }
@@ -394,6 +404,9 @@ impl State {
             && let Some(error) = self.node.refuses_write(command.has(Props::FREES_DISK).then_some(args))
             && (writes || may_write())
         {
+            if error == Failure::NoQuorum.error() {
+                self.node.disconnect_after_refusal(&self.connection);
+            }
             return Some(self.refuse_or_abort(command, &error));
         }
         if self.node.origins.is_some()

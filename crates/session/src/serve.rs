@@ -367,8 +367,7 @@ async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
         send_writes(&node).await;
         spawn_local(regions::run(node.clone()));
     }
-    node.is_configured.set(true);
-    node.revalidate_early_logins();
+    node.end_loading();
     tracing::info!("caught up");
     node.cluster.set_serving();
     spawn_local(advertising::resume(node.clone()));

@@ -75,7 +75,7 @@ enum Progress {
     NeedsInput,
     /// Replies must arrive or be written before more commands are dispatched.
     Backpressure,
-    /// This command waits until CLIENT PAUSE ends.
+    /// This command waits until CLIENT PAUSE ends, or the node has caught up.
     Paused(Vec<Vec<u8>>),
     /// The last command runs asynchronously.
     Slow(Pin<Box<dyn Future<Output = ()>>>),
@@ -166,7 +166,7 @@ impl Session {
                     let gone = connection.clone();
                     // A write stall is short, and a client that has closed its side still expects its
                     // commands to run.
-                    let may_drop = node.is_paused(|| true);
+                    let may_drop = node.is_paused(|| true) || !node.is_ready();
                     let resumed = async move {
                         tokio::select! {
                             biased;

@@ -77,16 +77,25 @@ impl RefusedSetup {
         self.0.iter().any(|setup| setup.control == control)
     }
 
+    /// Whether a subscription is independent of the refused commands. Channels belong to no database.
+    pub(super) fn allows_subscriptions(&self) -> bool {
+        self.0.iter().all(|setup| matches!(setup.control, Control::Select | Control::Watch))
+    }
+
     /// Whether a command would run differently if the refused ones had run. `is_in_multi` tells whether a
     /// transaction is open.
     fn affects(&self, command: &Command, args: &[&[u8]], is_in_multi: bool) -> bool {
         let has_only_watches = self.0.iter().all(|setup| setup.control == Control::Watch);
         match command.control {
-            Control::Multi | Control::Discard | Control::Reset => false,
+            // After an accepted MULTI, a library would resend the next command outside a transaction. But it
+            // would resend a whole transaction without its WATCH, unless MULTI has its reply.
+            Control::Multi => self.has(Control::Select) && !self.has(Control::Watch),
+            Control::Discard | Control::Reset => false,
             Control::Watch => self.has(Control::Select),
             _ if is_in_multi => true,
             // The client takes it for queued, and may discard it.
             Control::Select => self.has(Control::Multi),
+            Control::Subscribe(_) | Control::Unsubscribe(_) => !self.allows_subscriptions(),
             _ => !has_only_watches && !uses_no_data(command, args),
         }
     }
@@ -134,7 +143,14 @@ impl State {
         args: &[&[u8]],
     ) -> Option<Dispatch> {
         let is_aborted = self.queue.as_ref().is_some_and(|queue| queue.broken);
-        if is_aborted || !self.refused_setup.affects(command, args, self.queue.is_some()) {
+        // ioredis does not repeat SELECT after its ready check. If the connection closes during that check,
+        // no command of the application fails.
+        let ends_ready_check = command.has(Props::READY_CHECK)
+            && self.node.is_ready()
+            && self.refused_setup.has(Control::Select);
+        let must_close = ends_ready_check || self.refused_setup.affects(command, args, self.queue.is_some());
+
+        if is_aborted || !must_close {
             let fails =
                 command.control == Control::Select && parse_db(args[1], self.node.databases()).is_err();
             if !is_aborted && !fails {

@@ -833,10 +833,17 @@ impl Node {
         !pause.writes_only || is_write()
     }
 
-    /// Waits until the pause or the write stall of the search indexes ends or changes.
+    /// Starts to serve all commands, including those that have waited for the node to catch up.
+    pub(crate) fn end_loading(&self) {
+        self.is_configured.set(true);
+        self.revalidate_early_logins();
+        self.resumed.notify_waiters();
+    }
+
+    /// Waits until the loading, the pause or the write stall of the search indexes ends or changes.
     pub(crate) async fn resumed(&self) {
         let Some(pause) = self.pause.get() else {
-            if self.search.indexer.stalls_writes() {
+            if !self.is_ready() || self.search.indexer.stalls_writes() {
                 self.resumed.notified().await;
             }
             return;

@@ -121,6 +121,8 @@ bitflags! {
         const SETS_UP = 1 << 50;
         /// It can write a key in another database than the selected one.
         const CROSSES_DATABASES = 1 << 51;
+        /// Client libraries poll it until the node has caught up.
+        const READY_CHECK = 1 << 52;
     }
 }
 

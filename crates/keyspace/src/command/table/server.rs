@@ -90,7 +90,7 @@ pub(super) static COMMANDS: &[Command] = &[
     .note(FLUSH),
     session(SERVER, "info", -1, flags!(LOADING STALE))
         .categories(categories!(DANGEROUS))
-        .props(props!(ALL_KEYS WHILE_LOADING IGNORES_PAUSE NO_DATA))
+        .props(props!(ALL_KEYS WHILE_LOADING IGNORES_PAUSE NO_DATA READY_CHECK))
         .in_scripts(node_queries::info)
         .summary("Tells how the server fares.")
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
