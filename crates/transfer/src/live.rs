@@ -93,6 +93,10 @@ pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow
         reached: Mutex::default(),
     });
     match (Monitor { shared, followers: &followers.collect::<Vec<_>>(), target, run, changes: 0 }).run() {
+        Err(error) if error.is::<TakenOver>() && command.cut_over => bail!(
+            "no cut-over: {TakenOver}. Stop that importer and any service that restarts it, and run the \
+             same command again"
+        ),
         Err(error) if error.is::<TakenOver>() => print_line(TakenOver),
         Err(error) => {
             let mut checkpoint = locked(&shared.checkpoint);
@@ -362,6 +366,14 @@ impl Monitor<'_> {
         }
         let addr = locked(&self.followers[0].addr).clone();
         let mut first = Connection::open(&addr, &source.login)?;
+        let replication = first.with_retries(|client| Ok(info(client, "replication")?))?;
+        if replication.contains_key("master_link_status") {
+            print_line(
+                "WARNING: the source is a replica, and may lack the last writes of its primary. Run `quorate \
+                 compare` with the primary before you start the clients.",
+            );
+        }
+
         self.import_functions(&mut first)?;
         indexes::compare(&mut first, &mut self.target)?;
         if command.users {
