@@ -417,3 +417,60 @@ def test_compare_names_each_kind_of_difference(beside, node):
         'db 0 "k0": only in A',
         'db 9 "k0": only in B',
     }
+
+
+@pytest.mark.extended
+def test_a_cut_over_fails_if_another_importer_takes_over(beside, node):
+    source = beside.redis()
+    # The writes delay the cut-over.
+    with Application(source, 500):
+        cut_over = beside.quorate(*live(source, node), "--cut-over")
+        cut_over.wait_says("following")
+        beside.quorate(*live(source, node))
+        assert cut_over.process.wait(60) == 1 and "no cut-over: another" in cut_over.log()
+
+
+@pytest.mark.extended
+def test_a_stalled_batch_has_no_effect_after_the_import(beside, node):
+    source, stalled = beside.redis(), []
+    source.call("SET", "stalled-key", "old")
+
+    def forward(origin, target):
+        with contextlib.suppress(OSError):
+            while data := origin.recv(1 << 20):
+                if b"ONCE" in data and b"MULTI" in data:
+                    while not data.endswith(b"EXEC\r\n"):
+                        data += origin.recv(1 << 20)
+                    return stalled.append((origin, target, data))
+                target.sendall(data)
+
+    def accept():
+        with contextlib.suppress(OSError):
+            while True:
+                client, upstream = listener.accept()[0], socket.create_connection(node.address)
+                threading.Thread(target=forward, args=[client, upstream], daemon=True).start()
+                threading.Thread(target=forward, args=[upstream, client], daemon=True).start()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=accept, daemon=True).start()
+        first = beside.quorate("import", f"redis://{addr(source)}", "--into", f"127.0.0.1:{listener.getsockname()[1]}")
+        eventually(lambda: stalled, "a batch is on its way")
+        first.kill()
+        listener.shutdown(socket.SHUT_RDWR)
+
+    quorate(*live(source, node), "--cut-over")
+    node.call("SET", "stalled-key", "new")
+    executed = node.info("commandstats")["cmdstat_exec"]
+    _, upstream, data = stalled[0]
+    upstream.sendall(data)
+    eventually(lambda: node.info("commandstats")["cmdstat_exec"] != executed, "the node has got the batch")
+    assert node.call("GET", "stalled-key") == b"new"
+
+
+@pytest.mark.extended
+def test_a_cut_over_from_a_replica_warns(beside, node):
+    primary = beside.redis()
+    replica = beside.redis("system", f"replicaof 127.0.0.1 {primary.address[1]}")
+    primary.call("SET", "a", 1)
+    eventually(lambda: replica.call("GET", "a"), "the replica follows")
+    assert "the source is a replica" in quorate(*live(replica, node), "--cut-over")

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use anyhow::{Context, bail, ensure};
 use quorate_resp::Value;
@@ -73,6 +74,9 @@ pub(crate) struct Checkpoint {
     written: Option<Vec<u8>>,
     /// See [`Connection::delete_command`].
     pub(crate) delete: &'static [u8],
+    /// The batches of a [loader](crate::loader) share this lock while they watch the key. A commit for
+    /// another primary would otherwise abort them, again and again.
+    pub(crate) key_lock: Arc<RwLock<()>>,
 }
 
 impl Checkpoint {
@@ -90,7 +94,8 @@ impl Checkpoint {
         anew: bool,
         merges: bool,
     ) -> anyhow::Result<Self> {
-        if let Some(old) = Self::load(&mut conn)?.filter(|old| !old.is_untouched) {
+        let unfinished = Self::load(&mut conn)?.filter(|old| !old.is_untouched);
+        if let Some(old) = &unfinished {
             let is_same_kind = old.is_live == is_live;
             let or_anew = if is_same_kind { "restart it with --anew, or " } else { "" };
             ensure!(
@@ -108,7 +113,14 @@ impl Checkpoint {
             };
             ensure!(keys == 0, "the cluster has {keys} keys, and nothing was written. {way}");
         }
+
         let mut checkpoint = Self::take_over(conn)?;
+        // Clients may use the cluster by now, and a full sync would delete their writes.
+        if unfinished.is_some() && checkpoint.written.is_none() {
+            checkpoint.end()?;
+            bail!("another `quorate import` has just finished the import, and nothing was written");
+        }
+
         if anew || checkpoint.state.source != source {
             let is_untouched = is_live && (checkpoint.written.is_none() || checkpoint.state.is_untouched);
             let State { step, users, .. } = checkpoint.state;
@@ -126,7 +138,7 @@ impl Checkpoint {
         let written = conn.call(0, &[b"HGET", KEY, b"state"])?.as_bytes().map(<[u8]>::to_vec);
         let mut state: State = written.as_deref().map(parse).transpose()?.unwrap_or_default();
         state.has_lost_replies |= std::mem::take(&mut state.awaits_replies);
-        Ok(Self { conn, run, state, written, delete })
+        Ok(Self { conn, run, state, written, delete, key_lock: Arc::default() })
     }
 
     pub(crate) fn save(&mut self) -> anyhow::Result<()> {
@@ -164,6 +176,7 @@ impl Checkpoint {
         head.push(&[self.delete, KEY]);
         tail.push(&[b"HSET", KEY, b"run", self.run.as_bytes(), b"state", &new]);
         tail.push(&[b"EXEC"]);
+        let _exclusive = self.key_lock.write().unwrap_or_else(PoisonError::into_inner);
         let done = self.conn.with_retries(|client| {
             let seen = look.send(client)?;
             check_run(&seen[2], &self.run)?;

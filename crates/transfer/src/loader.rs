@@ -1,11 +1,13 @@
 //! Bulk loading of keys into the cluster.
 //!
-//! Keys are batched by shard, so that no batch is a cross-shard transaction, and strings without a TTL share
+//! Keys are batched by shard, so that each batch writes to one log, and strings without a TTL share
 //! one MSET. Several batches are in flight at once, so that replication, disks and apply work in parallel.
-//! Each batch uses ONCE, so that a duplicate which a stalled node forwards later overwrites nothing.
+//! Each batch uses ONCE, so that a duplicate which a stalled node forwards later overwrites nothing. It
+//! also watches the checkpoint, so that it has no effect after a takeover or the end of the import.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::thread;
 
 use anyhow::{Context, bail};
@@ -56,13 +58,22 @@ struct Worker {
 }
 
 impl Worker {
-    fn start(mut conn: Connection, run: String) -> Self {
+    fn start(mut conn: Connection, run: String, key_lock: Arc<RwLock<()>>) -> Self {
         let ((batches, taken), (done, outcomes)) = (channel::<Batch>(), channel());
         thread::spawn(move || {
             let mut session = None;
-            for (n, batch) in (1..).zip(taken) {
-                let _ =
-                    done.send(conn.with_retries(|client| send_batch(client, &run, &mut session, n, &batch)));
+            let mut n = 1;
+            for batch in taken {
+                let outcome = conn.with_retries(|client| {
+                    let _shared = key_lock.read().unwrap_or_else(PoisonError::into_inner);
+                    // ONCE records an aborted transaction too, so the next attempt needs another number.
+                    while !send_batch(client, &run, &mut session, n, &batch)? {
+                        n += 1;
+                    }
+                    Ok(())
+                });
+                n += 1;
+                let _ = done.send(outcome);
             }
         });
         Self { batches, outcomes, is_busy: false }
@@ -80,17 +91,19 @@ impl Drop for Worker {
     }
 }
 
+/// Returns false if the batch was not applied, because the checkpoint has changed.
 fn send_batch(
     client: &mut Client,
     run: &str,
     session: &mut Option<i64>,
     n: u64,
     batch: &Batch,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<bool> {
     let mut before = Commands::in_db(0);
+    before.push(&[b"WATCH", KEY]);
     before.push(&[b"HGET", KEY, b"run"]);
     before.select(batch.db);
-    check_run(&before.send(client).with_context(|| format!("database {}", batch.db))?[1], run)?;
+    check_run(&before.send(client).with_context(|| format!("database {}", batch.db))?[2], run)?;
     if session.is_none() {
         let reply = client.call(&["ONCE"])?;
         check_reply(&reply)?;
@@ -103,10 +116,15 @@ fn send_batch(
     let reply = batch.commands.send_transaction(&head, &tail, client);
     let reply =
         reply.inspect_err(|error| _ = session.take_if(|_| error.to_string().starts_with("FORGOTTEN")))?;
-    let Value::Array(replies) = reply else { bail!("the reply to EXEC is not an array") };
+    let replies = match reply {
+        Value::Array(replies) => replies,
+        Value::Null | Value::NullArray => return Ok(false),
+        _ => bail!("the reply to EXEC is not an array"),
+    };
     batch.commands.for_each_error(replies.get(1..).unwrap_or_default(), |args, error| {
         bail!("key {} is refused: {error}", quote_key(args[1]))
-    })
+    })?;
+    Ok(true)
 }
 
 /// Groups keys into batches, and sends them over several connections.
@@ -131,7 +149,13 @@ impl Loader {
             shards.extend(firsts.map(|first| (first, shard.shard)));
         }
         let workers = (0..WORKERS)
-            .map(|_| Worker::start(checkpoint.conn.duplicate(), checkpoint.run.clone()))
+            .map(|_| {
+                Worker::start(
+                    checkpoint.conn.duplicate(),
+                    checkpoint.run.clone(),
+                    checkpoint.key_lock.clone(),
+                )
+            })
             .collect();
         Ok(Self {
             workers,
