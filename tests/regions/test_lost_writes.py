@@ -36,7 +36,9 @@ def pipe(node, file):
 
 
 def replay(node, file):
-    code, text = run("replay", file, "--addr", f"127.0.0.1:{node.port}")
+    # A grant of access is applied only by its number.
+    grants = [line.split()[1] for line in run("replay", file, "--list")[1].splitlines() if ": ACL SETUSER" in line]
+    code, text = run("replay", file, "--addr", f"127.0.0.1:{node.port}", *(f"--overwrite={number}" for number in grants))
     assert code == 0, text
     assert node.call("DEL", "quorate:lost-writes:replayed") == 1
 

@@ -245,7 +245,8 @@ def test_the_most_complete_file_is_replayed(node, tmp_path):
     assert code == 1 and "different forks" in text and node.call("DBSIZE") == 0, text
     code, text = replay(node, tmp_path)
     assert "lost-writes-2.resp: 3 writes, the most complete file" in text and "may have further writes" in text, text
-    assert code == 0 and node.call("GET", "n") == b"3"
+    assert "lost-writes-1.resp: 2 writes, not needed" in text, text
+    assert code == 1 and node.call("GET", "n") == b"3"
 
 
 def test_a_key_that_may_have_been_deleted_is_created_on_request(node, tmp_path):

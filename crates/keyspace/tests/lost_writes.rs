@@ -180,8 +180,8 @@ fn simple_writes_stay_recognizable() {
         ("SET a 1 PX 5; PING; PING", "SET a 1 PXAT 1700000000005"),
         ("QADD q ann ID hello", "QADD q ann ID hello"),
         (
-            "ACL SETUSER ann on; \0directory.set config.maxmemory 1000 other 1",
-            "ACL SETUSER ann on; CONFIG SET maxmemory 1000",
+            "ACL SETUSER ann off; \0directory.set config.maxmemory 1000 other 1",
+            "ACL SETUSER ann off; CONFIG SET maxmemory 1000",
         ),
     ] {
         assert_eq!(text(&Fork::of("", lost, "").file), file);

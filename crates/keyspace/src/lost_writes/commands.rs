@@ -6,7 +6,7 @@ use quorate_data::types::json::Dialect;
 use quorate_inject::inject;
 use quorate_resp::encode_command;
 
-use super::Commands;
+use super::{Commands, Span};
 use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::unwrap_once;
 use crate::command::{Change, Command, Effects, Nested, Props, Repeat, named};
@@ -181,6 +181,7 @@ struct Untranslated {
     commands: Commands,
     has_script: bool,
     has_once: bool,
+    lacks_acknowledgement: bool,
 }
 
 impl Untranslated {
@@ -193,7 +194,10 @@ impl Untranslated {
             self.push(db, &line);
         }
         let is_internal = args[0].first() == Some(&0);
-        if !is_internal && !named(args).is_some_and(needs_token) {
+        if let Some(command) = named(args).filter(|command| needs_token(command)) {
+            self.lacks_acknowledgement |=
+                matches!(command.effects.change, Change::FinishJobs | Change::AdvanceGroup);
+        } else if !is_internal {
             self.push(db, args);
         }
     }
@@ -207,9 +211,14 @@ impl Untranslated {
 
 /// The commands of an element as the client has sent them, for when the state before it is unknown. Those
 /// that need a session or a token of the lost timeline are left out, because they would abort their
-/// transaction.
+/// transaction. `entry` is the span of its log entry.
 #[must_use]
-pub fn untranslated(element: &Element<'_>, fork: &super::ForkPoint, is_in_sequence: bool) -> Commands {
+pub fn untranslated(
+    element: &Element<'_>,
+    fork: &super::ForkPoint,
+    entry: Span,
+    is_in_sequence: bool,
+) -> Commands {
     let mut write = Untranslated::default();
     match element {
         Element::Command { db, args, .. } => write.add(*db, args),
@@ -227,10 +236,14 @@ pub fn untranslated(element: &Element<'_>, fork: &super::ForkPoint, is_in_sequen
 
     let mut footprint = Footprint::of_encoded(&write.commands);
     footprint.fork = fork.0.clone();
+    footprint.span = entry;
     // A script may use keys that it does not declare.
     footprint.is_unbounded |= write.has_script;
     if write.has_once {
         footprint.hazards.insert(Hazard::UnknownRetry);
+    }
+    if write.lacks_acknowledgement {
+        footprint.hazards.insert(Hazard::LacksAcknowledgement);
     }
     if !is_in_sequence {
         footprint.hazards.insert(Hazard::OutOfSequence);

@@ -15,6 +15,7 @@ use crate::command::{Change, Options};
 use crate::psync::documents::slices;
 use crate::state::observers::psync_journal::Journal;
 use crate::state::timelines::deferred_effects::{Condition, DeferredEffects};
+use crate::state::timelines::footprint::Observation;
 
 impl KeyChange<'_> {
     /// The condition that a script returns true for this key.
@@ -171,6 +172,10 @@ impl DeferredEffects {
             (Change::AdvanceGroup, _) => vec![self.unmoved_group(change, cause.args[3])],
             _ => return,
         };
+
+        if !self.in_inherited_job {
+            self.observations.push(Observation::Acknowledgement(change.at.clone()));
+        }
 
         // A key with a TTL may be missing during the replay.
         if change.old.expiry_ms > 0 {

@@ -9,8 +9,8 @@ use quorate_resp::{Decoder, Limits};
 use super::guard::{FUNCTION_START, SCRIPT_START};
 use super::replay::jobs::ended_jobs;
 use super::scripts::{
-    CREATE_GROUP, EXECUTE, HAS_ANY, HOLD, IS_NEW_REQUEST, KEEP_TTL, MERGE_UNLESS_SKIPPED, REPLACE_OR_MERGE,
-    RESUME_TTL, REVIVE, RUN_STEPS, SKIP, STREAM_PRELUDE,
+    CREATE_GROUP, EXECUTE, HAS_ANY, HOLD, IS_AT, IS_NEW_REQUEST, IS_OPEN, KEEP_TTL, MERGE_UNLESS_SKIPPED,
+    REPLACE_OR_MERGE, RESUME_TTL, REVIVE, RUN_STEPS, SKIP, STREAM_PRELUDE,
 };
 use super::strings::SCRATCH_KEY;
 use super::{Commands, Words};
@@ -110,6 +110,14 @@ fn is_merged_script(source: &[u8], args: &[&[u8]]) -> Option<bool> {
         MERGE_UNLESS_SKIPPED | REPLACE_OR_MERGE | ADD_ENTRY | CREATE_GROUP => Some(true),
         _ => Some(source.strip_prefix(STREAM_PRELUDE).is_some_and(|rest| rest.starts_with(b" "))),
     }
+}
+
+/// Whether a rule of ACL SETUSER can only take access away.
+fn only_revokes(rule: &[u8]) -> bool {
+    const WORDS: [&str; 7] =
+        ["off", "reset", "resetkeys", "resetchannels", "resetpass", "nocommands", "clearselectors"];
+    matches!(rule, [b'-' | b'<' | b'!', ..])
+        || WORDS.iter().any(|word| rule.eq_ignore_ascii_case(word.as_bytes()))
 }
 
 /// The key that MOVE or COPY writes in a database that it names.
@@ -242,7 +250,11 @@ impl Footprint {
         let [name, verb] =
             [0, 1].map(|at| words.get(at).map(|word| word.to_ascii_uppercase()).unwrap_or_default());
         let names = match (&name[..], &verb[..]) {
-            (b"ACL", b"SETUSER") => vec![definition_name(USER, words.get(2)?)],
+            (b"ACL", b"SETUSER") => {
+                let user = definition_name(USER, words.get(2)?);
+                self.grants_access |= !words[3..].iter().all(|rule| only_revokes(rule));
+                vec![user]
+            }
             (b"ACL", b"DELUSER") => words[2..].iter().map(|user| definition_name(USER, user)).collect(),
             (b"CONFIG", b"SET") => {
                 words[2..].iter().step_by(2).map(|name| definition_name(SETTING, name)).collect()
@@ -317,6 +329,9 @@ impl Footprint {
                 }
                 [b"IF", index, _, request @ ..] if function(index)? == IS_NEW_REQUEST => {
                     self.request = request_of(request)
+                }
+                [b"IF" | b"OR", index, _, key, ..] if matches!(function(index)?, IS_OPEN | IS_AT) => {
+                    self.acknowledged.insert((db, (*key).into()));
                 }
                 [b"IF" | b"OR", ..] => {}
                 [b"CALL", index, args @ ..] => self.add_call(db, function(index)?, args, depth)?,

@@ -62,6 +62,7 @@ use crate::state::timelines::footprint::{Fork, Hazard, Observation, Role, Usage}
 
 pub use crate::state::timelines::deferred_effects::PROGRESS_KEY;
 pub use crate::state::timelines::footprint::{Footprint, Source};
+pub use crate::state::timelines::span::Span;
 pub use commands::untranslated;
 pub use observe::is_annotation;
 pub use retries::{Replay, replays_request};
@@ -102,6 +103,8 @@ pub struct LostWrites {
     /// The running digest at the fork.
     fork_digest: u64,
     fork: Fork,
+    /// The entries since the last write of the file.
+    span: Span,
 }
 
 /// The fork of a file, for the writes behind a gap in its log.
@@ -165,7 +168,7 @@ impl LostWrites {
                 version: keyspace.version(),
             },
         };
-        Self { fork_digest: keyspace.digest(), fork, keyspace }
+        Self { fork_digest: keyspace.digest(), fork, keyspace, span: Span::default() }
     }
 
     /// The state from which it has started.
@@ -179,7 +182,7 @@ impl LostWrites {
         let mut boundaries = Boundaries(vec![Boundary::default()]);
         match batch.map(|batch| self.keyspace.apply(index, term, batch, &mut boundaries).outcome) {
             Some(Outcome::Unsupported) => return None,
-            Some(_) => {}
+            Some(_) => self.span.extend(&Span::of_entry(term, index)),
             None => self.keyspace.apply_blank(index, term),
         }
 
@@ -264,8 +267,9 @@ impl LostWrites {
         }
     }
 
-    fn annotate(&self, mut footprint: Footprint, commands: Commands) -> Commands {
+    fn annotate(&mut self, mut footprint: Footprint, commands: Commands) -> Commands {
         footprint.fork = self.fork.clone();
+        footprint.span = std::mem::take(&mut self.span);
         footprint.source =
             Some(Source { fork: self.fork_digest, position: (self.keyspace.term(), self.keyspace.index()) });
         footprint.annotate(commands)
@@ -297,6 +301,7 @@ impl DeferredEffects {
         // Its changes of queues and streams follow at the end, and need a write that can be withheld.
         let may_be_withheld = !footprint.needs.is_empty()
             || !footprint.hazards.is_empty()
+            || !footprint.acknowledged.is_empty()
             || footprint.keys.values().any(|key| key.is_checked);
         if commands.is_empty() && may_be_withheld && !footprint.additions.is_empty() {
             let mut bytes = Vec::new();

@@ -129,6 +129,7 @@ impl DeferredEffects {
                 }
                 Observation::UnnamedReads => _ = footprint.hazards.insert(Hazard::UnnamedReads),
                 Observation::Removal(at) => _ = removals.insert(at),
+                Observation::Acknowledgement(at) => _ = footprint.acknowledged.insert(at),
                 Observation::Decision => {}
             }
         }

@@ -240,7 +240,7 @@ fn a_write_that_fits_no_transaction_is_withheld() {
 fn a_user_that_changes_after_its_check_is_not_overwritten() {
     for bug in [None, Some(Bug::ReplayDoesNotWatchDefinitions)] {
         let _bug = inject(bug);
-        let (fork, file) = before_replay("ACL SETUSER app off", "ACL SETUSER app on", "");
+        let (fork, file) = before_replay("ACL SETUSER app on", "ACL SETUSER app off", "");
         let mut racing = Racing(fork, vec!["ACL DELUSER app"]);
         assert_eq!(reported(&file, &mut racing).contains("never overwrites"), bug.is_none());
         assert_eq!(racing.keyspace().users().iter().any(|user| **user.name() == *b"app"), bug.is_some());
@@ -349,7 +349,8 @@ fn an_untranslated_write_is_checked_in_its_destination_and_for_its_sequence() {
         let payload = batch.finish(&target.header());
         let element = BatchReader::new(&payload).unwrap().1.next_element().unwrap().unwrap();
 
-        let file = decode_file([untranslated(&element, &ForkPoint::default(), is_in_sequence)]);
+        let file =
+            decode_file([untranslated(&element, &ForkPoint::default(), Default::default(), is_in_sequence)]);
         assert!(reported(&file, &mut target).contains(reason), "{line}");
     }
 }

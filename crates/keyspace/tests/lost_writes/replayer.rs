@@ -20,7 +20,7 @@ pub(crate) trait Target {
 
 /// One write of a file.
 pub(crate) struct Write {
-    footprint: Footprint,
+    pub(crate) footprint: Footprint,
     pub(crate) lines: Vec<(usize, Words)>,
 }
 

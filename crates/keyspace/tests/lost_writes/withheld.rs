@@ -144,3 +144,46 @@ fn a_request_is_withheld_if_its_retry_may_be_forgotten() {
         assert_eq!((&*fork.read("GET n"), fork.has_conflict), ("1", is_withheld), "{shared}; {newer}");
     }
 }
+
+#[test]
+fn a_withheld_write_keeps_its_job_until_it_is_applied() {
+    let work =
+        "EVAL redis.call('SET','home:k',5)redis.call('QACK','home:q',redis.call('QPOP','home:q',99)[1][1]) 0";
+    for (mut target, file) in forks("QADD home:q a", work, "SET home:k 1") {
+        assert_eq!(file[0].footprint.acknowledged.len(), 1);
+
+        let mut replay = Replay { file: &file, batch_writes: 9, done: 0 };
+        assert_eq!(replay.run(&mut *target, Options::default(), file.len()).len(), 2);
+        assert_eq!(integer(&mut *target, JOBS), 1);
+
+        let options = Options { overwrite: [1].into(), ..Options::default() };
+        assert_eq!(replay.run(&mut *target, options, file.len()), [""; 0]);
+        assert_eq!([JOBS, "INCRBY home:k 0"].map(|line| integer(&mut *target, line)), [0, 5]);
+    }
+}
+
+#[test]
+fn a_withheld_write_keeps_the_position_of_its_group() {
+    let shared = parse("XADD x 1 f v; XGROUP CREATE x g 0");
+    let work = parse("EVAL redis.call('SET','k',5)redis.call('XGROUP','ACK','x','g','0-0','1-0') 0");
+    for is_released in [false, true] {
+        let (mut fork, mut file) = Fork::before_replay(&shared, &work, &parse("SET k 1"));
+        if is_released {
+            file.iter_mut().for_each(Write::remove_annotation);
+        }
+        assert_eq!(replay_file(&file, &mut fork, &[false, true]), [""; 0]);
+        assert_eq!(fork.read("GET k"), "5");
+    }
+}
+
+#[test]
+fn a_grant_of_access_is_applied_only_by_its_number() {
+    let lost = parse("ACL SETUSER app resetkeys -get; ACL SETUSER new on nopass");
+    let newer = parse("ACL SETUSER new on nopass; ACL DELUSER new");
+    let (mut fork, file) = Fork::before_replay(&parse("ACL SETUSER app on +get"), &lost, &newer);
+
+    let mut replay = Replay { file: &file, batch_writes: 1, done: 0 };
+    let withheld = replay.run(&mut fork, Options { overwrites_all: true, ..Options::default() }, 2);
+    assert!(matches!(&withheld[..], [only] if only.contains("write 2: it grants access")), "{withheld:?}");
+    assert_eq!(replay.run(&mut fork, Options { overwrite: [2].into(), ..Options::default() }, 2), [""; 0]);
+}

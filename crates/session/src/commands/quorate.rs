@@ -199,6 +199,11 @@ pub(super) fn digest(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comm
 
     let shards = match args[2..] {
         [] => all,
+        [word] if word.eq_ignore_ascii_case(b"ancestry") => {
+            let ancestry = cx.node.replica.consensus().identity().timeline().ancestry;
+            reply.bulk(quorate_keyspace::lost_writes::Span::of_log(&ancestry).to_string().as_bytes());
+            return Ok(());
+        }
         [_] => {
             return Err(CommandError::fixed("ERR QUORATE DIGEST FULL is not allowed inside a transaction"));
         }

@@ -293,7 +293,10 @@ static RECORDS: &[Record] = &[
     deferred("quorate|backup", |t| Box::pin(backup::backup(t.node, t.connection, t.args)))
         .asking_leader_if(|_, args| has_word(args, 2, "now") || has_word(args, 2, "fork")),
     now("quorate|digest", quorate::digest)
-        .async_if(|_, args| args.len() == 3, |t| Box::pin(quorate::full_digest(t.node, t.connection, t.args)))
+        .async_if(
+            |_, args| args.len() == 3 && !has_word(args, 2, "ancestry"),
+            |t| Box::pin(quorate::full_digest(t.node, t.connection, t.args)),
+        )
         .in_multi(InMulti::BeforeApply),
     deferred("quorate|failover", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))).asking_leader(),
     deferred("quorate|hotkeys", |t| Box::pin(slots::execute(t, Subject::HotKeys))),

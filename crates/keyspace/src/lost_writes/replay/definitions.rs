@@ -17,7 +17,8 @@ const SHOWN_DEFINITION: usize = 300;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Overwrite {
     Allowed,
-    /// Only by its number, because the file lacks the old text of a user or a setting.
+    /// Only by its number, because the file lacks the old text of a user or a setting, or because it
+    /// grants access.
     ByNumber,
     /// It would undo the change of a user or a setting.
     Never,
@@ -55,6 +56,15 @@ pub(super) fn check(
             reasons.push(format!("if you know that it has not, apply this write with --overwrite {number}"));
             overwrite = overwrite.max(Overwrite::ByNumber);
         }
+    }
+
+    // The text of a user is the same after an administrator has repeated a grant and then revoked it.
+    if write.grants_access && overwrite == Overwrite::Allowed {
+        reasons.push(format!(
+            "it grants access that may have been revoked since the fork, so only --overwrite {number} \
+             applies it"
+        ));
+        overwrite = Overwrite::ByNumber;
     }
     Ok(overwrite)
 }

@@ -63,7 +63,7 @@ pub struct Options {
     /// The writes to apply although they would be withheld.
     pub overwrite: BTreeSet<u64>,
     /// Applies all writes that would be withheld, except over a user or a setting that the cluster may have
-    /// changed, and except those that an origin would get.
+    /// changed, and except those that grant access or that an origin would get.
     pub overwrites_all: bool,
     /// A missing key counts as unchanged unless the node has a record of its deletion.
     pub creates_missing: bool,
@@ -199,6 +199,7 @@ impl Hazard {
             Self::SeveralLogs => "it is a part of a transaction over several logs",
             Self::UnknownRetry => "it is a ONCE request that its client may have retried",
             Self::OutOfSequence => "the lost timeline may have skipped it, and the file may have it twice",
+            Self::LacksAcknowledgement => "the file lacks its acknowledgement, so a worker repeats its job",
             Self::Oversized => {
                 "it is too large for a transaction, so stop the clients of its keys before you apply it"
             }

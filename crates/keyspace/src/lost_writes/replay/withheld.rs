@@ -13,6 +13,8 @@ pub(super) struct WithheldEffects {
     written_keys: BTreeMap<DbKey, u64>,
     /// The written keys whose later additions must keep their order.
     changed_keys: BTreeMap<DbKey, u64>,
+    /// The queues and streams whose net changes would remove the jobs or entries of a withheld write.
+    acknowledged: BTreeMap<DbKey, u64>,
     databases: BTreeMap<Option<usize>, u64>,
     definitions: BTreeMap<String, u64>,
     additions: BTreeMap<usize, u64>,
@@ -30,6 +32,7 @@ impl WithheldEffects {
             }
         }
 
+        self.acknowledged.extend(write.acknowledged.iter().map(|at| (at.clone(), number)));
         self.databases.extend(write.databases.iter().map(|db| (*db, number)));
         self.definitions.extend(write.definitions.keys().map(|name| (name.clone(), number)));
         self.add_dropped(number, write);
@@ -58,6 +61,7 @@ impl WithheldEffects {
         });
         let by_definitions = write.definitions.keys().map(|name| self.definitions.get(name));
         let by_additions = write.needs.iter().map(|addition| self.additions.get(addition));
-        by_keys.chain(by_definitions).chain(by_additions).flatten().max().copied()
+        let by_work = write.written_keys().map(|at| self.acknowledged.get(at));
+        by_keys.chain(by_definitions).chain(by_additions).chain(by_work).flatten().max().copied()
     }
 }

@@ -20,6 +20,7 @@ mod queues;
 pub(crate) mod scripts;
 mod writes;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -35,6 +36,7 @@ use crate::state::regions::effect::{Effect, Op};
 use crate::state::regions::note::{NOTE_DB, Note};
 use crate::state::timelines::deferred_effects::DbKey;
 use crate::state::timelines::footprint::{EarlierTtl, Footprint, Fork, Source};
+use crate::state::timelines::span::Span;
 use bases::Bases;
 use expiries::{Expiries, Lifetime, replaced_expiry_ms};
 use lines::{ChangedKey, guarded_write, restore_if_expired};
@@ -76,6 +78,8 @@ pub struct VoidWrites {
     bases: Bases,
     /// The position of the last changeset.
     source: Option<Source>,
+    /// The changesets since the last write of the file.
+    span: Cell<Span>,
     fork: Fork,
 }
 
@@ -136,6 +140,9 @@ impl VoidWrites {
         // The first changeset identifies the file, and the first that is included has its fork.
         let fork = self.source.map_or(changeset.checksum(), |source| source.fork);
         self.source = Some(Source { fork, position: (0, changeset.number()) });
+        if is_included {
+            self.span.get_mut().extend(&Span::of_entry(fork, changeset.number()));
+        }
         if is_included
             && self.fork == Fork::Unknown
             && let Some(regions) = keyspace.regions()
@@ -204,6 +211,9 @@ impl VoidWrites {
         if has_changed_jobs && !self.queues.in_inherited_job {
             write.queues.insert(at.clone());
         }
+        if std::mem::take(&mut self.queues.has_finished_jobs) && !self.queues.in_inherited_job {
+            write.acknowledged.insert(at.clone());
+        }
         write.keys.push(at);
     }
 
@@ -241,6 +251,7 @@ impl VoidWrites {
     fn annotate(&self, keyspace: &Keyspace, (mut footprint, commands): (Footprint, Commands)) -> Commands {
         self.bases.complete(keyspace, &mut footprint);
         footprint.source = self.source;
+        footprint.span = self.span.take();
         footprint.fork = self.fork.clone();
         footprint.annotate(commands)
     }

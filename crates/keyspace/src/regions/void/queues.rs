@@ -27,6 +27,8 @@ pub(super) struct VoidQueues {
     pub(super) in_inherited_job: bool,
     /// The last effect has added a job, or is that of QJOB.
     pub(super) has_changed_jobs: bool,
+    /// The last effect has finished a claimed job.
+    pub(super) has_finished_jobs: bool,
     /// A number for each queue whose net change needs writes that may be withheld.
     pub(super) guarded: BTreeMap<DbKey, usize>,
 }
@@ -51,8 +53,8 @@ impl VoidQueues {
 
     /// Makes the net change of a queue wait for a write that has changed its jobs depending on a key.
     pub(super) fn note_guarded(&mut self, write: &mut VoidWrite) {
-        // A write that has only changed queues, without a read, is not withheld for its keys.
-        if write.lines.is_empty() && !write.has_read {
+        // A write that has only changed queues, without a read or an acknowledgement, is not withheld.
+        if write.lines.is_empty() && !write.has_read && write.acknowledged.is_empty() {
             return;
         }
         for at in &write.queues {
@@ -99,6 +101,9 @@ impl VoidQueues {
             let old = undo.job(number);
             let new = redo.job(number);
             self.has_changed_jobs |= is_added || is_qjob;
+
+            let was_claimed = old.as_ref().is_some_and(|job| matches!(job.state, State::Claimed { .. }));
+            self.has_finished_jobs |= was_claimed && new.as_ref().is_none_or(|job| job.is_finished());
 
             // In the net change, a cancelled job looks like a completed one.
             if is_qjob && new.is_none() && old.as_ref().is_some_and(|job| !job.is_done()) {

@@ -32,6 +32,8 @@ pub(super) struct VoidWrite {
     /// it.
     pub(super) queues: BTreeSet<DbKey>,
     pub(super) additions: Vec<usize>,
+    /// The queues in which it has finished claimed jobs.
+    pub(super) acknowledged: BTreeSet<DbKey>,
     /// `None` for a key that it has replaced before any change of its TTL.
     pub(super) earlier_ttls: BTreeMap<DbKey, Option<EarlierTtl>>,
     /// The number of its effects, with those that have no command.
@@ -138,6 +140,7 @@ impl VoidWrite {
         self.lines.append(&mut part.lines);
         self.keys.append(&mut part.keys);
         self.queues.extend(part.queues);
+        self.acknowledged.extend(part.acknowledged);
         self.netted_keys.extend(part.netted_keys);
         self.has_decided |= part.has_decided;
         self.effects += part.effects;
@@ -169,6 +172,7 @@ impl VoidWrite {
             additions: self.additions,
             earlier_ttls,
             netted_keys: self.netted_keys,
+            acknowledged: self.acknowledged,
             ..Footprint::default()
         };
         if self.has_unnamed_reads {

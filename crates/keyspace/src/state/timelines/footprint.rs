@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::deferred_effects::DbKey;
 use super::definitions::Definitions;
+use super::span::Span;
 use crate::state::regions::changeset::Vector;
 
 /// What a key or a definition was before the lost writes.
@@ -90,6 +91,8 @@ pub(crate) enum Hazard {
     UnknownRetry,
     /// The lost timeline may have skipped it, and the file may have it twice.
     OutOfSequence,
+    /// The file lacks its acknowledgement of a job, so a worker repeats that job.
+    LacksAcknowledgement,
 }
 
 /// A job as it was at the fork.
@@ -142,6 +145,13 @@ pub struct Footprint {
     pub source: Option<Source>,
     /// The start of the commands that ran on the lost timeline, with the reads. Empty if they are unknown.
     pub commands: String,
+    /// Its log entry, and the earlier ones that have no write in the file. Only the first write of an entry
+    /// needs it.
+    pub span: Span,
+    /// The queues and streams in which it has acknowledged jobs or entries. Their net changes follow later.
+    pub acknowledged: BTreeSet<DbKey>,
+    /// It may give a user a password or a permission.
+    pub(crate) grants_access: bool,
 }
 
 impl Footprint {
@@ -167,6 +177,8 @@ pub(crate) enum Observation {
     Addition(usize),
     /// The write has used QJOB on this queue, or has removed entries of this stream.
     Removal(DbKey),
+    /// The write has acknowledged a job of this queue, or entries of this stream.
+    Acknowledgement(DbKey),
     /// The write has replaced this expiry time of a key whose TTL is suspended.
     ReplacedTtl(DbKey, u64),
     /// The event at this position of the journal needs this addition.

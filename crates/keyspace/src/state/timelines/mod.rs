@@ -8,6 +8,7 @@
 //! | `footprint` | what a lost write has read and written |
 //! | `fork_retries` | the ONCE requests around a fork |
 //! | `forks` | the terms and the fencing tokens of a new timeline |
+//! | `span` | the log entries that a lost-writes file covers |
 
 pub(crate) mod deferred_effects;
 pub(crate) mod definitions;
@@ -15,3 +16,4 @@ pub(crate) mod deletions;
 pub(crate) mod footprint;
 pub(crate) mod fork_retries;
 pub(crate) mod forks;
+pub(crate) mod span;

@@ -7,7 +7,7 @@ use std::path::Path;
 use quorate_env::{Env, clock};
 use quorate_inject::inject;
 use quorate_keyspace::batch::{BatchReader, parse_header};
-use quorate_keyspace::lost_writes::{Commands, ForkPoint, LostWrites, untranslated};
+use quorate_keyspace::lost_writes::{Commands, ForkPoint, LostWrites, Span, untranslated};
 use quorate_keyspace::regions::Regions;
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, NoHost};
 use quorate_log::{Entry, IndexTerm, Log, Recovery, SalvagedEntry, salvage};
@@ -307,7 +307,7 @@ fn commands_of(entry: &Entry, fork: &ForkPoint, admission: Admission) -> Vec<Com
     let is_applied = admission == Admission::Applied;
     let mut writes = Vec::new();
     while let Ok(Some(element)) = reader.next_element() {
-        let commands = untranslated(&element, fork, is_applied);
+        let commands = untranslated(&element, fork, Span::of_entry(entry.term, entry.index), is_applied);
         if !commands.is_empty() {
             writes.push(commands);
         }

@@ -6,12 +6,19 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use quorate_keyspace::lost_writes::Span;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::file::Writes;
 
-/// The fields are in the order of their precedence.
-#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+/// The file to replay.
+pub(super) struct Choice {
+    pub(super) file: PathBuf,
+    /// The files that may have writes which it lacks.
+    pub(super) others: Vec<PathBuf>,
+}
+
+#[derive(Default)]
 struct Candidate {
     is_complete: bool,
     /// The position of its last write. Files of release 0.2.0 have none.
@@ -20,6 +27,37 @@ struct Candidate {
     path: PathBuf,
     /// Identifies its fork.
     fork: u64,
+    /// Empty for a file of release 0.2.0.
+    span: Span,
+}
+
+impl Candidate {
+    /// The greatest is the most complete one.
+    fn rank(&self) -> (bool, Option<(u64, u64)>, u64, PathBuf) {
+        (self.is_complete, self.end, self.writes, self.path.clone())
+    }
+
+    /// Whether it is proved to have all writes of another file. A later end proves nothing, because a
+    /// recovery can begin a second branch after the same fork.
+    fn contains(&self, other: &Self) -> anyhow::Result<bool> {
+        if self.span.is_empty() || other.span.is_empty() {
+            return begins_with(&self.path, &other.path);
+        }
+        // The span of an incomplete file has gaps.
+        Ok(self.span.contains(&other.span) && (self.is_complete || begins_with(&self.path, &other.path)?))
+    }
+}
+
+/// Whether the first writes of a file are all the writes of another one.
+fn begins_with(file: &Path, prefix: &Path) -> anyhow::Result<bool> {
+    let mut writes = Writes::open(file)?;
+    let mut prefix = Writes::open(prefix)?;
+    while let Some(expected) = prefix.next()? {
+        if !writes.next()?.is_some_and(|write| write.lines().eq(expected.lines())) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 fn name_of(path: &Path) -> String {
@@ -52,13 +90,14 @@ fn examine(path: &Path) -> anyhow::Result<Candidate> {
                 source.map_or_else(|| xxh3_64(&write.commands.concat().join(&b' ')), |source| source.fork);
         }
         candidate.end = source.map(|source| source.position).or(candidate.end);
+        candidate.span.extend(&write.footprint.span);
         candidate.writes = write.number;
     }
     Ok(candidate)
 }
 
 /// Returns the file to replay, and prints what becomes of each.
-pub(super) fn most_complete(paths: &[PathBuf]) -> anyhow::Result<PathBuf> {
+pub(super) fn most_complete(paths: &[PathBuf]) -> anyhow::Result<Choice> {
     let mut files = paths.iter().map(|path| files_at(path)).collect::<anyhow::Result<Vec<_>>>()?.concat();
 
     // The definitions of a removed region overlap with no file of writes.
@@ -73,11 +112,12 @@ pub(super) fn most_complete(paths: &[PathBuf]) -> anyhow::Result<PathBuf> {
         }
     }
     if files.len() <= 1 {
-        return files.pop().context("there is no lost-writes file in these directories");
+        let file = files.pop().context("there is no lost-writes file in these directories")?;
+        return Ok(Choice { file, others: Vec::new() });
     }
 
     let mut candidates = files.iter().map(|file| examine(file)).collect::<anyhow::Result<Vec<_>>>()?;
-    candidates.sort();
+    candidates.sort_by_cached_key(Candidate::rank);
     let best = candidates.last().expect("there are files");
 
     // An incomplete file may lack the start of its fork, so it proves no other one.
@@ -91,20 +131,17 @@ pub(super) fn most_complete(paths: &[PathBuf]) -> anyhow::Result<PathBuf> {
         );
     }
 
+    let mut others = Vec::new();
     for file in candidates.iter().rev() {
-        let outcome = match file {
-            _ if file == best => "the most complete file",
-            _ if file.fork == best.fork
-                && file.end <= best.end
-                && (file.is_complete || file.writes <= best.writes) =>
-            {
-                "not needed"
-            }
-            _ => {
-                "incomplete and not used, but it may have further writes: keep it, and review it with --list"
-            }
+        let outcome = if file.path == best.path {
+            "the most complete file"
+        } else if best.contains(file)? {
+            "not needed"
+        } else {
+            others.push(file.path.clone());
+            "not used, but it may have further writes: keep it, and review it with --list"
         };
         writeln!(io::stdout(), "{}: {} writes, {outcome}", file.path.display(), file.writes)?;
     }
-    Ok(best.path.clone())
+    Ok(Choice { file: best.path.clone(), others })
 }

@@ -1,11 +1,12 @@
 //! `quorate replay`: applies each write of a lost-writes file once, and reports those that it withholds or
 //! that fail (R196).
 //!
-//! `choice` finds the file, `file` reads its writes, and `target` applies a batch of them together with the
-//! progress. The [`Planner`] decides on each write.
+//! `choice` finds the file, `file` reads its writes, `history` refuses one that could take effect twice,
+//! and `target` applies a batch of writes together with the progress. The [`Planner`] decides on each write.
 
 mod choice;
 mod file;
+mod history;
 mod target;
 
 use std::io::{self, Write as _};
@@ -22,6 +23,7 @@ use quorate_keyspace::lost_writes::needs_version_above;
 use quorate_keyspace::lost_writes::replay::{Options, Planner};
 
 use file::Writes;
+use history::Summary;
 use target::{Link, Target};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,7 +35,8 @@ const BATCH_BYTES: usize = 1 << 20;
 ///
 /// A write applies if the cluster has not changed its keys since the fork, or if it only adds to them. Any
 /// other write is withheld, and is listed with both values. If the replay stops, run the same command again:
-/// it applies no write twice. Exits with 1 if it stops, or if a write fails or is withheld.
+/// it applies no write twice. Exits with 1 if it stops, if a write fails or is withheld, or if another file
+/// may have further writes.
 #[derive(Debug, Args)]
 pub(crate) struct Replay {
     /// The files of one or more nodes, such as lost-writes-1.resp, or directories with them. The most
@@ -57,8 +60,8 @@ pub(crate) struct Replay {
     #[arg(long, value_name = "NUMBER,...", value_delimiter = ',')]
     overwrite: Vec<u64>,
 
-    /// The same for all writes. It leaves out users and settings that have changed, and the keys of a cache
-    /// origin with write=
+    /// The same for all writes. It leaves out users and settings that have changed, grants of access, and
+    /// the keys of a cache origin with write=
     #[arg(long)]
     overwrite_all: bool,
 
@@ -66,6 +69,16 @@ pub(crate) struct Replay {
     /// deleted keys back
     #[arg(long)]
     create_missing: bool,
+
+    /// Confirm that no worker takes jobs or stream entries until the replay is complete. A file needs this if
+    /// its transactions acknowledge any
+    #[arg(long)]
+    workers_stopped: bool,
+
+    /// Replay a file although the cluster has some of its writes. Leave those out with --skip, or they are
+    /// applied twice
+    #[arg(long)]
+    allow_overlap: bool,
 
     /// Prepend this to the names of the keys that record the progress
     #[arg(long, value_name = "PREFIX", default_value = "")]
@@ -80,7 +93,7 @@ pub(crate) struct Replay {
 }
 
 pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
-    let file = choice::most_complete(&command.files)?;
+    let choice::Choice { file, others } = choice::most_complete(&command.files)?;
     let mut planner = Planner::new(Options {
         key_prefix: command.key_prefix.clone(),
         skip: command.skip.iter().copied().collect(),
@@ -91,9 +104,11 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
     });
 
     // The first pass refuses a damaged file before anything is applied.
+    let mut summary = Summary::default();
     let mut writes = Writes::open(&file)?;
     while let Some(write) = writes.next()? {
         planner.scan(write.number, &write.footprint);
+        summary.add(&write, command.skip.contains(&write.number));
         if command.list {
             writeln!(io::stdout(), "{write:#}")?;
         }
@@ -122,8 +137,17 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
     planner.set_origins(admin::written_origins(&mut client, config)?);
 
     let link = Link { client, renames: command.rename_command.clone() };
-    let mut target = Target::open(link, planner, &command.key_prefix, total, &writes.digest())?;
+    let mut target =
+        Target::open(link, planner, &command.key_prefix, total, &writes.digest(), &summary.span)?;
     let earlier = target.progress();
+    if earlier.done == 0 && !command.allow_overlap {
+        summary.check_no_overlap(target.link(), &command.key_prefix, &file)?;
+    }
+    let has_writes_left = earlier.done < total || target.planner.withheld_count() > 0;
+    if has_writes_left && !command.workers_stopped {
+        summary.check_no_workers_needed()?;
+    }
+
     if earlier.done > 0 {
         writeln!(io::stdout(), "an earlier run has stopped after write {} of {total}", earlier.done)?;
     }
@@ -140,7 +164,10 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
              --skip NUMBER to drop it"
         )?;
     }
-    Ok(if open == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    for other in &others {
+        writeln!(io::stdout(), "keep {}: it may have writes that were not replayed", other.display())?;
+    }
+    Ok(if open == 0 && others.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Refuses a file that needs a higher cluster version than `version`. No later run repeats a failed write.

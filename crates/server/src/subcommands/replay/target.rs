@@ -6,10 +6,11 @@ use std::io::{self, Write as _};
 use anyhow::{Context, bail, ensure};
 use quorate_client::{Client, admin};
 use quorate_keyspace::lost_writes::replay::{Connection, Decision, Plan, Planner};
-use quorate_keyspace::lost_writes::{PROGRESS_KEY, replays_request};
+use quorate_keyspace::lost_writes::{PROGRESS_KEY, Span, replays_request};
 use quorate_resp::Value;
 
 use super::file::{Line, TRANSACTION_BYTES_MAX, Write};
+use super::history::history_key;
 
 /// How often a transaction is sent if it is aborted although no key is found changed.
 const ATTEMPTS_MAX: usize = 20;
@@ -62,6 +63,8 @@ pub(super) struct Target {
     /// Ends the value of the key, and identifies the file.
     suffix: String,
     progress: Progress,
+    /// The command that records the span of the file for good. A file of release 0.2.0 has none.
+    record_span: Option<Line>,
     /// Below cluster version 8, the node records a replayed ONCE request only after its transaction.
     records_requests_late: bool,
 }
@@ -90,6 +93,7 @@ impl Target {
         prefix: &str,
         total: u64,
         digest: &str,
+        span: &Span,
     ) -> anyhow::Result<Self> {
         let client = &mut link.client;
         // Without the permission for ACL SETUSER, the scripts of the file cannot recognize retried requests.
@@ -99,12 +103,14 @@ impl Target {
         }
         client.expect(&["DISCARD"])?;
         let version = admin::cluster_version(client);
+        let (_, record_span) = own(&["HSET", &history_key(prefix), digest, &span.to_string()]);
         let mut target = Self {
             link,
             planner,
             key: format!("{prefix}{PROGRESS_KEY}"),
             suffix: format!(" of {total} writes, checksum {digest}"),
             progress: Progress::default(),
+            record_span: (!span.is_empty()).then_some(record_span),
             records_requests_late: version.is_none_or(|version| version < 8),
         };
         target.progress = target.watch_progress()?;
@@ -114,6 +120,10 @@ impl Target {
         }
         target.planner.resume(&mut target.link, target.progress.done)?;
         Ok(target)
+    }
+
+    pub(super) fn link(&mut self) -> &mut Link {
+        &mut self.link
     }
 
     pub(super) fn progress(&self) -> Progress {
@@ -233,6 +243,7 @@ impl Target {
 
         lines.push(own(&["SELECT", "0"]));
         lines.extend(plan.after.iter().map(|line| (None, line.clone())));
+        lines.extend(self.record_span.clone().filter(|_| progress.done > 0).map(|line| (None, line)));
         lines.extend([set, own(&["EXEC"])]);
         lines
     }
@@ -290,8 +301,8 @@ impl Target {
         match Vec::from_iter(numbers.map_while(|number| number.parse().ok()))[..] {
             [done, reported, failed] => Ok(Progress { done, reported, failed }),
             _ => bail!(
-                "the key {key} shows the replay of another file. The files of different nodes overlap. If \
-                 this file is from another takeover or recovery, delete the key"
+                "the key {key} shows the replay of another file. If that replay is complete, delete the \
+                 key. Of the files that release 0.2.0 has written for one fork, replay only one"
             ),
         }
     }
