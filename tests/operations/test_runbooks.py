@@ -457,7 +457,7 @@ def lost_writes(page):
 
     assert "whole: 3 keys" in page.step("quorate restore")
     page.section("Clean up")
-    assert east.call("DBSIZE") == 3
+    assert east.call("DBSIZE") == 4 and east.call("EXISTS", "history:quorate:lost-writes:replayed") == 1
 
 
 @scenario("operations/slot-migration.md")
