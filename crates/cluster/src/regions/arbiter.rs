@@ -2,7 +2,7 @@
 //! standby takes over.
 //!
 //! For each cluster it stores a hash with the latest timeline, the region that has claimed it, the last lag,
-//! the last entry that both regions have stored, and the removed nodes.
+//! the term of the last leader, the last entry that both regions have stored, and the removed nodes.
 //!
 //! The arbiter's clock decides nothing (R176). A node that misses the leader marks the record, and each
 //! renewal erases the mark. A claim needs a mark that the node has seen for a whole lease on its own
@@ -38,8 +38,10 @@ const LONG_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a recovery waits for the lease of a lost leader, which renews it until it misses its majority.
 const RECOVERY_WAIT_MAX: Duration = LEASE.saturating_add(Duration::from_secs(2));
 
-/// How often each node checks that the arbiter accepts its login.
-const LOGIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How often each node checks its login at the arbiter, and the record there.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Below this cluster version, the leader may run a release that does not record its term.
+const RECORDS_TERM_SINCE: u16 = 9;
 
 const LOGIN_REFUSED: NodeFault = NodeFault {
     topic: "arbiter login",
@@ -48,6 +50,22 @@ const LOGIN_REFUSED: NodeFault = NodeFault {
     resolved: "the arbiter accepts the login of this node again",
 };
 
+const OTHER_ARBITER: NodeFault = NodeFault {
+    topic: "arbiter record",
+    warning: "the leader has not renewed its lease at the arbiter of this node, so there is no automatic \
+         takeover: check that all nodes have the same region-arbiter, and that the leader reaches it",
+    resolved: "the leader renews its lease at the arbiter of this node again",
+};
+
+const RECORDED_AS_REMOVED: NodeFault = NodeFault {
+    topic: "arbiter removal",
+    warning: "the arbiter has recorded the removal of this node, which can therefore not take over: repeat \
+         the removal, and join the node again with an empty data directory if you need it",
+    resolved: "the arbiter no longer records the removal of this node",
+};
+
+/// Reads what would prevent a takeover by a node.
+const CHECK: &[u8] = embed_lua!(Lines, "arbiter/check.lua");
 /// Renews the lease.
 const RENEW: &[u8] = embed_lua!(Lines, "arbiter/renew.lua");
 /// Reads the last entry that both regions have stored.
@@ -67,6 +85,21 @@ pub(super) struct Mark {
     text: String,
     /// When the first reply with this mark arrived.
     seen: Instant,
+}
+
+/// What the leader tells the arbiter.
+#[derive(Clone, Copy)]
+pub(super) struct Renewal {
+    /// The term of the leader.
+    pub(super) term: u64,
+    /// The lag of the standby.
+    pub(super) lag_ms: u64,
+    /// The term of a claim whose takeover has failed, or 0.
+    pub(super) failed_claim: u64,
+    /// An index that both regions have stored, or 0.
+    pub(super) stored: u64,
+    /// Whether the leader knows without the arbiter that the standby has not taken over.
+    pub(super) is_undisputed: bool,
 }
 
 /// The result of a script that returns 0 or a reason.
@@ -94,24 +127,22 @@ fn no_answer(why: String) -> String {
 }
 
 impl Cluster {
-    /// Warns while the arbiter refuses this node's login. Only the leader uses the arbiter all the time, so
-    /// the others would find out during a failure. Runs as long as the node.
-    pub(super) async fn check_arbiter_login(self) {
+    /// Warns while this node could not take over at its arbiter. Only the leader uses the arbiter all the
+    /// time, so the others would find out during a failure. Runs as long as the node.
+    pub(super) async fn check_arbiter(self) {
+        let mut previous = None;
         loop {
-            clock::sleep(LOGIN_CHECK_INTERVAL).await;
-            if !self.has_two_regions() {
-                self.report_fault(&LOGIN_REFUSED, false);
-                continue;
-            }
+            clock::sleep(CHECK_INTERVAL).await;
+            let fault = if self.has_two_regions() { self.inner.fault_at_arbiter().await } else { Ok(None) };
+            // The leader reports an arbiter that does not answer.
+            let Ok(topic) = fault else { continue };
 
-            match self.inner.run_at_arbiter(STORED, &[]).await {
-                Ok(_) => self.report_fault(&LOGIN_REFUSED, false),
-                Err(why) if ["WRONGPASS", "NOAUTH", "NOPERM"].iter().any(|code| why.starts_with(code)) => {
-                    self.report_fault(&LOGIN_REFUSED, true);
-                }
-                // The leader reports an arbiter that does not answer.
-                Err(_) => {}
+            self.report_fault(&LOGIN_REFUSED, topic == Some(LOGIN_REFUSED.topic));
+            // An election or a removal may be under way, so these must last for two checks.
+            for fault in [OTHER_ARBITER, RECORDED_AS_REMOVED] {
+                self.report_fault(&fault, topic == Some(fault.topic) && topic == previous);
             }
+            previous = topic;
         }
     }
 
@@ -134,30 +165,78 @@ impl Cluster {
 }
 
 impl Inner {
+    /// The topic of the fault that the arbiter's answer shows, if any. Fails if it does not answer.
+    async fn fault_at_arbiter(&self) -> Result<Option<&'static str>, String> {
+        let hears_leader = self.regions.heard().report_at.elapsed() < LEASE;
+        let term = if hears_leader { self.term_for_record() } else { 0 };
+
+        let node = self.consensus().identity().node_id().to_string();
+        match self.run_at_arbiter(CHECK, &[node]).await.map(|reply| reply.as_int()) {
+            Ok(Some(-1)) => Ok(Some(RECORDED_AS_REMOVED.topic)),
+            Ok(Some(recorded)) if recorded.unsigned_abs() < term => Ok(Some(OTHER_ARBITER.topic)),
+            Ok(_) => Ok(None),
+            Err(why) if ["WRONGPASS", "NOAUTH", "NOPERM"].iter().any(|code| why.starts_with(code)) => {
+                Ok(Some(LOGIN_REFUSED.topic))
+            }
+            Err(why) => Err(why),
+        }
+    }
+
+    /// The term that the arbiter's record has if the last leader uses that arbiter. 0 if it may record none.
+    fn term_for_record(&self) -> u64 {
+        if self.consensus().level() < RECORDS_TERM_SINCE {
+            return 0;
+        }
+        // A failed takeover may have raised this node's term since the last report.
+        let at_report = self.regions.heard().term_at_report;
+        at_report.unwrap_or_else(|| self.consensus().own_probe().term)
+    }
+
     /// Called before a node is removed. A standby node that never learns of its removal must not take over. A
     /// region that the standby has deposed must not remove it, because it would then need no lease (R197).
     pub(crate) async fn record_removal(&self, view: &RaftView, id: NodeId) -> Result<(), String> {
         if !self.regions.has_arbiter() || !view.is_standby(id) {
             return Ok(());
         }
-        let reply = self.run_at_arbiter(CONFIRM, &[id.to_string()]).await.map_err(no_answer)?;
+        let reply = self.run_at_arbiter(CONFIRM, &[id.to_string()]).await.map_err(|why| {
+            format!(
+                "{}. Repeat the removal: the arbiter may still record it, and the node could then not \
+                 take over",
+                no_answer(why)
+            )
+        })?;
         inject!(RemovalIgnoresTimeline => return Ok(()));
         granted(&reply)
     }
 
+    /// Fails with advice for the operator if the arbiter answers, and knows of a later takeover.
+    pub(super) async fn check_not_deposed(&self) -> Result<(), String> {
+        let Ok(reply) = self.run_at_arbiter(CONFIRM, &[]).await else { return Ok(()) };
+        granted(&reply).map_err(|why| {
+            format!(
+                "{why}. Start the other region. If it is lost, restart these nodes without region-arbiter, \
+                 and repeat the command"
+            )
+        })
+    }
+
     /// Renews the lease, and records the lag of the standby (R159). Returns the term of the takeover that
     /// prevents it, if there is one.
-    pub(super) async fn renew_at_arbiter(
-        &self,
-        lag_ms: u64,
-        failed_claim: u64,
-        stored: u64,
-    ) -> Result<Option<u64>, String> {
-        let ttl = (LEASE + TTL_MARGIN).as_millis();
-        let args = [lag_ms.to_string(), failed_claim.to_string(), ttl.to_string(), stored.to_string()];
+    pub(super) async fn renew_at_arbiter(&self, renewal: Renewal) -> Result<Option<u64>, String> {
+        let args = [
+            renewal.lag_ms.to_string(),
+            renewal.failed_claim.to_string(),
+            (LEASE + TTL_MARGIN).as_millis().to_string(),
+            renewal.stored.to_string(),
+            renewal.term.to_string(),
+            u8::from(renewal.is_undisputed).to_string(),
+        ];
         let reply = self.run_at_arbiter(RENEW, &args).await?;
 
         let claim = reply.as_int().ok_or("its reply is not a number")?;
+        if claim < 0 {
+            return Err("it has no record of this cluster, and gets one when the standby answers".to_owned());
+        }
         Ok((claim > 0).then_some(claim.unsigned_abs()))
     }
 
@@ -206,6 +285,8 @@ impl Inner {
             lag_max.map(|lag| lag.as_millis().to_string()).unwrap_or_default(),
             self.consensus().identity().node_id().to_string(),
             self.expired_mark(),
+            String::new(),
+            self.term_for_record().to_string(),
         ];
         granted(&self.run_at_arbiter(CLAIM, &args).await.map_err(no_answer)?)
     }
@@ -322,8 +403,7 @@ mod tests {
 
     #[test]
     fn scripts_keep_their_released_bytes() {
-        let pinned =
-            [(RENEW, "8a8de058cd1d744d"), (STORED, "3451a84f4a2542ad"), (CONFIRM, "5b9ae66280397b6c")];
+        let pinned = [(STORED, "3451a84f4a2542ad"), (CONFIRM, "5b9ae66280397b6c")];
         for (script, digest) in pinned {
             assert_eq!(hex::encode(&Sha256::digest(script)[..8]), digest, "{}", script.escape_ascii());
         }

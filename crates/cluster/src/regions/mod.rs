@@ -94,6 +94,8 @@ struct Heard {
     report_at: Instant,
     /// How long that report was under way, by the clocks of the two nodes. It only ever adds to a lag.
     transit_ms: u64,
+    /// The term of this node when that report arrived.
+    term_at_report: Option<u64>,
     /// The last mark that this node has seen in the arbiter's record.
     mark: Option<Mark>,
     /// When this node last promised a takeover, or else when it started.
@@ -106,6 +108,7 @@ impl Regions {
             report: None,
             report_at: Instant::now(),
             transit_ms: 0,
+            term_at_report: None,
             mark: None,
             promised_at: Instant::now(),
         };
@@ -327,7 +330,7 @@ impl Cluster {
             self.consensus().set_region_lease(Some(Instant::now()));
             tokio::spawn(self.clone().watch_lease_when_silent());
             tokio::spawn(self.clone().take_over_when_silent());
-            tokio::spawn(self.clone().check_arbiter_login());
+            tokio::spawn(self.clone().check_arbiter());
         }
         tokio::spawn(self.clone().monitor_regions());
     }

@@ -12,6 +12,7 @@ use quorate_replica::dropped::{copies, lost_write_files};
 use quorate_replica::{NodeId, RaftView, RegionRequest, RegionResponse, StandbyReport};
 use tokio::task::JoinSet;
 
+use super::arbiter::Renewal;
 use super::lag::LagMeter;
 use super::{ATTEMPT_TIMEOUT, LEASE, data_nodes, is_switching, names, of_majority, standby_name};
 use crate::membership::{Cluster, Inner};
@@ -97,6 +98,8 @@ struct Monitor {
     /// `None` unless this node leads and there is a standby.
     lag: Option<Lag>,
     lease_until: Instant,
+    /// The end of the part of the lease that does not come from the arbiter.
+    undisputed_until: Instant,
     next_report: Instant,
     next_renewal: Instant,
     claim: Option<Claim>,
@@ -117,6 +120,7 @@ impl Monitor {
             acknowledged: BTreeMap::new(),
             lag: None,
             lease_until: now,
+            undisputed_until: now,
             next_report: now,
             next_renewal: now,
             claim: None,
@@ -128,8 +132,12 @@ impl Monitor {
     /// Renews the lease for a request that was sent at `sent`. The node that grants it may have a faster
     /// clock (R3).
     fn renew(&mut self, sent: Instant) {
-        let drift = self.cluster.consensus().timing().drift;
-        self.lease_until = self.lease_until.max(sent + LEASE.mul_f64(1.0 - drift));
+        self.lease_until = self.lease_until.max(self.end_of_lease(sent));
+    }
+
+    /// When a lease ends that was requested at `sent`.
+    fn end_of_lease(&self, sent: Instant) -> Instant {
+        sent + LEASE.mul_f64(1.0 - self.cluster.consensus().timing().drift)
     }
 
     /// When the last report was sent that a majority of the standby region has answered.
@@ -273,12 +281,27 @@ impl Monitor {
 
         if inner.regions.has_arbiter() && now >= self.next_renewal {
             self.next_renewal = now + RENEW_INTERVAL;
-            let failed_claim = self.failed_claim(view).map_or(0, |claim| claim.term);
-            self.requests.spawn(async move {
-                let claim = inner.renew_at_arbiter(lag_ms, failed_claim, stored).await;
-                Answer::Arbiter { sent: now, claim }
-            });
+            self.send_renewal(view, lag_ms, stored, now);
         }
+    }
+
+    /// Asks the arbiter for a lease, unless this leader knows of a takeover.
+    fn send_renewal(&mut self, view: &RaftView, lag_ms: u64, stored: u64, now: Instant) {
+        let inner = self.cluster.inner.clone();
+        let has_no_rival = standby_name(view).is_none_or(|region| data_nodes(view, region).is_empty());
+        let is_undisputed = has_no_rival || now < self.undisputed_until;
+
+        // An arbiter that has lost the claim would grant the lease.
+        let timeline = inner.consensus().identity().timeline().term;
+        if !is_undisputed && self.claim.is_some_and(|claim| claim.term > timeline) {
+            return;
+        }
+
+        let failed_claim = self.failed_claim(view).map_or(0, |claim| claim.term);
+        let renewal = Renewal { term: view.term, lag_ms, failed_claim, stored, is_undisputed };
+        self.requests.spawn(async move {
+            Answer::Arbiter { sent: now, claim: inner.renew_at_arbiter(renewal).await }
+        });
     }
 
     fn send_to_members(&mut self, view: &RaftView, report: &StandbyReport, sent: Instant) {
@@ -367,6 +390,10 @@ impl Monitor {
         } else {
             self.lag = None;
         }
+        // Another leader of this region may end a claim whose takeover has failed.
+        if view.leader.is_some_and(|id| id != cluster.node_id()) {
+            self.claim = None;
+        }
 
         self.update_lease(&view, has_two);
         cluster.set_process_warning("region lease", self.lease_warning(&view).filter(|_| leads));
@@ -416,6 +443,7 @@ impl Monitor {
         let granted = if is_alone { Some(Instant::now()) } else { self.granted_by_standby(view) };
         if let Some(sent) = granted {
             self.renew(sent);
+            self.undisputed_until = self.undisputed_until.max(self.end_of_lease(sent));
         }
 
         // The standby does not take over while a leader confirms its reads.
@@ -498,9 +526,8 @@ impl Inner {
         heard.report = Some(report);
         heard.report_at = Instant::now();
         heard.transit_ms = transit_ms;
-        RegionResponse::Reported {
-            applied: self.consensus().own_probe().applied,
-            has_arbiter: self.regions.has_arbiter(),
-        }
+        let probe = self.consensus().own_probe();
+        heard.term_at_report = Some(probe.term);
+        RegionResponse::Reported { applied: probe.applied, has_arbiter: self.regions.has_arbiter() }
     }
 }

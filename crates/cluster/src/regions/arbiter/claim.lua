@@ -9,6 +9,7 @@
 -- ARGV[5]  the node
 -- ARGV[6]  the mark that the node has seen for a whole lease, or nothing
 -- ARGV[7]  for a forced recovery, a suffix to the region
+-- ARGV[8]  for an automatic takeover, the term of a leader that must have renewed the lease here, or 0
 
 -- A node that has followed a later timeline is a member there, so its removal was lost.
 local removed = redis.call('HMGET', KEYS[1], 'removed:' .. ARGV[5])[1]
@@ -18,7 +19,8 @@ end
 
 -- A claim that no renewal has erased has already waited for the end of the lease. The TTL of the lease proves
 -- nothing, because it follows the arbiter's wall clock.
-local timeline, region, lag = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by', 'lag'))
+local timeline, region, lag, term =
+  unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by', 'lag', 'term'))
 if not region or region == '' or (region:sub(1, 1) == '?' and region ~= ARGV[6]) then
   return 'the primary region has a lease from the arbiter'
 end
@@ -32,6 +34,15 @@ end
 -- Only an automatic takeover limits the loss.
 if ARGV[4] ~= '' and not lag then return 'the arbiter has never heard from the primary region' end
 if ARGV[4] ~= '' and tonumber(lag) > tonumber(ARGV[4]) then return 'this region lagged by more than region-loss-max' end
+
+-- A leader that has never renewed its lease here may use another arbiter, or none. A node keeps its arbiter
+-- until it restarts, and then leads in a later term. A repeated claim has passed this check.
+if ARGV[4] ~= '' then
+  local is_earlier_timeline = tonumber(timeline) < tonumber(ARGV[1])
+  if is_earlier_timeline or (region ~= claimant and (tonumber(term) or 0) < tonumber(ARGV[8])) then
+    return 'the last leader has not renewed its lease at this arbiter: check region-arbiter on all nodes'
+  end
+end
 
 redis.call('HSET', KEYS[1], 'timeline', ARGV[3], 'claimed-by', claimant)
 return 0

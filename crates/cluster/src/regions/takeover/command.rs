@@ -84,6 +84,10 @@ impl Cluster {
                 survey.check_refusals()?;
                 match inner.attempt_takeover(&survey, false).await {
                     Ok(()) => break,
+                    // The leader of a deposed region still reports to its own nodes, which hides the cause.
+                    Err(why) if is_last && has_voters => {
+                        return inner.check_not_deposed().await.and(Err(why));
+                    }
                     Err(why) if is_last => return Err(why),
                     Err(_) => {}
                 }
