@@ -66,13 +66,15 @@ impl Worker {
             for batch in taken {
                 let outcome = conn.with_retries(|client| {
                     let _shared = key_lock.read().unwrap_or_else(PoisonError::into_inner);
-                    // ONCE records an aborted transaction too, so the next attempt needs another number.
-                    while !send_batch(client, &run, &mut session, n, &batch)? {
+                    loop {
+                        let is_applied = send_batch(client, &run, &mut session, n, &batch)?;
+                        // ONCE records an aborted transaction too, so every reply uses up its number.
                         n += 1;
+                        if is_applied {
+                            return Ok(());
+                        }
                     }
-                    Ok(())
                 });
-                n += 1;
                 let _ = done.send(outcome);
             }
         });
