@@ -108,6 +108,23 @@ impl Unreadable {
     }
 }
 
+/// The payload of the error of any operation in a locked directory whose path leads elsewhere.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{} is no longer the data directory that this process has locked: a disk was mounted or detached there, \
+     or the directory was moved. Put the right directory at this path, and start again",
+    .0.display()
+)]
+pub struct DirectoryReplaced(pub PathBuf);
+
+impl DirectoryReplaced {
+    /// Whether the error has this payload.
+    #[must_use]
+    pub fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|payload| payload.is::<Self>())
+    }
+}
+
 /// A disk. A running node changes it only through `submit`. The blocking methods are for startup and for
 /// reading data that is not in memory. Errors name the operation and the path, and keep their kind
 /// (`StorageFull`, `NotFound`).
@@ -171,7 +188,16 @@ pub trait Disk: Send + Sync {
 
     /// Locks an existing data directory exclusively for the life of this process or simulated node. If it is
     /// already locked, the error has kind `ResourceBusy` and names the holder where that is known.
+    ///
+    /// Once `path` leads elsewhere, each operation by a path that starts with it calls [`Self::stop_node`],
+    /// and fails with [`DirectoryReplaced`]. Files that are open already stay in the locked directory.
     fn lock(&self, path: &Path) -> io::Result<()>;
+
+    /// Checks the locked directory that contains `path`, as each operation does. Creates that directory and
+    /// its lock file again if they were deleted. Call it before a write that bypasses this trait. Blocks.
+    fn check_lock(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Identifies the current boot of the operating system. It changes whenever unsynced writes may have been
     /// lost (R8).

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tempfile::TempDir;
 
+use quorate_env::disk::{DirectoryReplaced, LOCK_FILE};
 use quorate_env::real::RealDisk;
 use quorate_env::{Disk, Op, Queue};
 
@@ -248,6 +249,82 @@ fn a_data_dir_has_one_holder_and_the_error_names_it() {
     }
     drop(first);
     second.lock(dir.path()).expect("free again");
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "the test acts as the operator")]
+fn nothing_is_done_in_a_directory_that_has_replaced_the_locked_one() {
+    static STOPS: Mutex<usize> = Mutex::new(0);
+    let stops = || *STOPS.lock().expect("not poisoned");
+    let (top, other) = (dir(), disk());
+    let disk = disk().stopping_node_with(|_| *STOPS.lock().expect("not poisoned") += 1);
+    let [data, moved] = ["data", "moved"].map(|name| top.path().join(name));
+    let [file, new] = ["file", "new"].map(|name| data.join(name));
+    disk.create_dir(&data).expect("made");
+    disk.lock(&data).expect("free");
+    submit_and_wait(&disk, Queue::Log, vec![create(&file)]).expect("created");
+
+    std::fs::rename(&data, &moved).expect("moved");
+    assert!(DirectoryReplaced::is_cause_of(&disk.create_dir(&data).expect_err("it is elsewhere")));
+    assert!(!data.exists());
+
+    other.create_dir(&data).expect("made");
+    other.run(vec![create(&file), write(&file, 0, b"theirs")]).expect("written");
+    let results = [
+        disk.run(vec![create(&new)]),
+        disk.run(vec![write(&file, 0, b"ours")]),
+        disk.run(vec![Op::Rename { from: file.clone(), to: new.clone() }]),
+        disk.run(vec![Op::SyncDir { path: data.clone() }]),
+        submit_and_wait(&disk, Queue::Snapshot, vec![Op::Remove { path: file.clone() }]),
+        disk.create_dir(&new),
+        disk.check_lock(&data),
+        disk.read(&file, 0, 1).map(drop),
+        disk.len(&file).map(drop),
+        disk.list(&data).map(drop),
+    ];
+    assert_eq!(stops(), 1 + results.len());
+    assert!(results.iter().all(|result| result.as_ref().is_err_and(DirectoryReplaced::is_cause_of)));
+
+    // An open file stays in the locked directory, and other directories are not affected.
+    submit_and_wait(&disk, Queue::Log, vec![write(&file, 0, b"ours")]).expect("written");
+    assert_eq!(*read_all(&disk, &moved.join("file")), *b"ours");
+    assert_eq!(other.list(&data).expect("a list"), ["file"]);
+    assert_eq!(*read_all(&other, &file), *b"theirs");
+}
+
+#[test]
+#[allow(clippy::disallowed_methods, reason = "the test acts as the operator")]
+fn a_lock_outlasts_the_deletion_of_its_file_and_of_its_directory() {
+    let (top, first, second) = (dir(), disk(), disk());
+    let data = top.path().join("data");
+    let is_held = || second.lock(&data).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy);
+    first.create_dir(&data).expect("made");
+    first.lock(&data).expect("free");
+
+    std::fs::remove_file(data.join(LOCK_FILE)).expect("deleted");
+    assert!(is_held());
+    assert!(first.list(&data).expect("a list").is_empty());
+    first.check_lock(&data).expect("the same directory");
+    assert_eq!(first.list(&data).expect("a list"), [LOCK_FILE]);
+
+    std::fs::remove_dir_all(&data).expect("deleted");
+    first.create_dir(&data.join("log")).expect("made again");
+    assert_eq!(first.list(&data).expect("a list"), [LOCK_FILE, "log"]);
+    assert!(is_held());
+}
+
+#[test]
+fn symbolic_links_lead_to_a_locked_directory_and_out_of_it() {
+    let (top, disk) = (dir(), disk());
+    let [data, link, log] = ["data", "link", "log"].map(|name| top.path().join(name));
+    disk.create_dir(&data).expect("made");
+    disk.create_dir(&log).expect("made");
+    std::os::unix::fs::symlink(&data, &link).expect("linked");
+    std::os::unix::fs::symlink(&log, data.join("log")).expect("linked");
+
+    disk.lock(&link).expect("free");
+    disk.run(vec![create(&link.join("log/file")), Op::SyncDir { path: link.clone() }]).expect("created");
+    assert_eq!(disk.list(&log).expect("a list"), ["file"]);
 }
 
 #[test]

@@ -36,7 +36,8 @@ use subcommands::{check, proxy, region, replay, status, upgrade};
 #[global_allocator]
 static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
 
-/// The exit code of a node that was removed from its cluster. A supervisor should not restart it.
+/// The exit code of a node that was removed from its cluster, or whose data directory was replaced. A
+/// supervisor should not restart it.
 const EXIT_REMOVED: u8 = 3;
 
 fn main() -> ExitCode {

@@ -11,10 +11,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, thread};
 
 use bytes::Bytes;
-use rustix::fs::{Advice, FallocateFlags, FlockOperation, Mode, OFlags};
+use rustix::fs::{Advice, AtFlags, FallocateFlags, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::direct::DirectTail;
+use super::locked_dirs::LockedDirs;
 use crate::clock::Instant;
 use crate::disk::{Completion, Disk, LOCK_FILE, Op, Queue, Space, Unreadable};
 use crate::random::Random;
@@ -43,30 +44,28 @@ pub struct RealDisk {
     log: Writer,
     log_sync: Writer,
     snapshot: Writer,
-    /// The open lock files. The locks are released when this disk is dropped or the process exits.
-    locks: Mutex<Vec<OwnedFd>>,
+    dirs: Arc<LockedDirs>,
     boot_id: String,
-    /// See [`Disk::stop_node`].
-    stop_node: Option<fn(&io::Error)>,
 }
 
 impl RealDisk {
     /// Starts the writer threads. Fails if the operating system cannot create them.
     pub fn new() -> io::Result<Self> {
+        let dirs = Arc::<LockedDirs>::default();
         Ok(Self {
-            log: Writer::start("disk-log")?,
-            log_sync: Writer::start("disk-log-sync")?,
-            snapshot: Writer::start("disk-snapshot")?,
-            locks: Mutex::default(),
+            log: Writer::start("disk-log", &dirs)?,
+            log_sync: Writer::start("disk-log-sync", &dirs)?,
+            snapshot: Writer::start("disk-snapshot", &dirs)?,
+            dirs,
             boot_id: boot_id(),
-            stop_node: None,
         })
     }
 
     /// Sets the function that implements [`Disk::stop_node`].
     #[must_use]
     pub fn stopping_node_with(self, stop_node: fn(&io::Error)) -> Self {
-        Self { stop_node: Some(stop_node), ..self }
+        let _first = self.dirs.stop_node.set(stop_node);
+        self
     }
 }
 
@@ -113,8 +112,8 @@ impl Disk for RealDisk {
     }
 
     fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
-        let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
-            .map_err(|errno| with_context("open", path, errno))?;
+        let place = self.dirs.resolve(path)?;
+        let file = place.open(OFlags::RDONLY).map_err(|errno| with_context("open", path, errno))?;
         read_at(&file, offset, len).map(Bytes::from).map_err(|errno| read_error(path, errno))
     }
 
@@ -126,8 +125,9 @@ impl Disk for RealDisk {
         done: Box<dyn FnOnce(io::Result<Bytes>) + Send>,
     ) {
         let path = path.to_owned();
+        let dirs = self.dirs.clone();
         let read = move || {
-            let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+            let file = dirs.resolve(&path)?.open(OFlags::RDONLY)?;
             // The kernel drops the clean pages that lie wholly within the range. Without read-ahead, it
             // caches no others.
             let _ = rustix::fs::fadvise(&file, offset, NonZeroU64::new(len as u64), Advice::DontNeed);
@@ -138,6 +138,7 @@ impl Disk for RealDisk {
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+        self.dirs.resolve(path)?;
         let entries = match fs::read_dir(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries.map_err(|error| with_context("read directory", path, error))?,
@@ -151,7 +152,8 @@ impl Disk for RealDisk {
     }
 
     fn len(&self, path: &Path) -> io::Result<Option<u64>> {
-        match rustix::fs::stat(path) {
+        let place = self.dirs.resolve(path)?;
+        match rustix::fs::statat(place.dir(), place.path, AtFlags::empty()) {
             Ok(stat) => Ok(Some(u64::try_from(stat.st_size).unwrap_or(0))),
             Err(Errno::NOENT) => Ok(None),
             Err(errno) => Err(with_context("stat", path, errno)),
@@ -159,24 +161,16 @@ impl Disk for RealDisk {
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {
-        let missing: Vec<&Path> =
-            path.ancestors().filter(|dir| !dir.as_os_str().is_empty()).take_while(|p| !p.is_dir()).collect();
-        for dir in missing.into_iter().rev() {
-            match rustix::fs::mkdir(dir, Mode::from_raw_mode(0o700)) {
-                Err(errno) if errno != Errno::EXIST || !dir.is_dir() => {
-                    return Err(with_context("create directory", dir, errno));
-                }
-                _ => sync_dir(parent(dir))?,
-            }
-        }
-        // The process that created the directory may have died before it could fsync the parent.
-        sync_dir(parent(path))
+        self.dirs.check_lock(path)?;
+        create_dir(&self.dirs, path)
     }
 
     fn lock(&self, path: &Path) -> io::Result<()> {
-        let handle = take_lock(path)?;
-        self.locks.lock().unwrap_or_else(PoisonError::into_inner).push(handle);
-        Ok(())
+        self.dirs.lock(path)
+    }
+
+    fn check_lock(&self, path: &Path) -> io::Result<()> {
+        self.dirs.check_lock(path)
     }
 
     fn boot_id(&self) -> String {
@@ -188,13 +182,11 @@ impl Disk for RealDisk {
     }
 
     fn run(&self, ops: Vec<Op>) -> io::Result<()> {
-        Handles::default().execute(ops)
+        Handles::new(&self.dirs).execute(ops)
     }
 
     fn stop_node(&self, error: &io::Error) {
-        if let Some(stop_node) = self.stop_node {
-            stop_node(error);
-        }
+        self.dirs.stop(error);
     }
 }
 
@@ -226,9 +218,10 @@ struct Writer {
 
 impl Writer {
     #[allow(clippy::disallowed_methods, reason = "the writer threads of the real disk live here")]
-    fn start(name: &str) -> io::Result<Self> {
+    fn start(name: &str, dirs: &Arc<LockedDirs>) -> io::Result<Self> {
         let (submissions, queue) = mpsc::channel::<Submission>();
-        let state = Arc::new(WriterState::default());
+        let handles = Mutex::new(Handles::new(dirs));
+        let state = Arc::new(WriterState { handles, ..WriterState::default() });
         let mine = state.clone();
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
             for Submission { ops, done, appends } in queue {
@@ -307,6 +300,7 @@ impl Drop for Writer {
 /// An LRU cache of open files, most recently used last.
 #[derive(Debug, Default)]
 struct Handles {
+    dirs: Arc<LockedDirs>,
     open: Vec<(PathBuf, OwnedFd)>,
     /// The file that the last submission has appended to with direct I/O.
     direct: Option<DirectTail>,
@@ -315,6 +309,10 @@ struct Handles {
 }
 
 impl Handles {
+    fn new(dirs: &Arc<LockedDirs>) -> Self {
+        Self { dirs: dirs.clone(), ..Self::default() }
+    }
+
     fn execute(&mut self, ops: Vec<Op>) -> io::Result<()> {
         self.end_direct()?;
         ops.into_iter().try_for_each(|op| self.execute_one(op))
@@ -366,7 +364,7 @@ impl Handles {
             }
             Op::Rename { from, to } => self.rename(&from, &to),
             Op::Remove { path } => self.remove(&path),
-            Op::SyncDir { path } => sync_dir(&path),
+            Op::SyncDir { path } => sync_dir(&self.dirs, &path),
             Op::Close { path } => {
                 self.close(&path);
                 Ok(())
@@ -375,9 +373,8 @@ impl Handles {
     }
 
     fn create(&mut self, path: PathBuf, len: u64) -> io::Result<()> {
-        let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::RDWR | OFlags::CLOEXEC;
-        let file = retry(|| rustix::fs::open(&path, flags, Mode::from_raw_mode(0o600)))
-            .map_err(|errno| with_context("create", &path, errno))?;
+        let opened = self.dirs.resolve(&path)?.open(OFlags::CREATE | OFlags::TRUNC | OFlags::RDWR);
+        let file = opened.map_err(|errno| with_context("create", &path, errno))?;
         preallocate(&file, len).map_err(|errno| with_context("preallocate space for", &path, errno))?;
         self.close(&path);
         self.keep(path, file);
@@ -385,7 +382,9 @@ impl Handles {
     }
 
     fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        rustix::fs::rename(from, to)
+        let old = self.dirs.resolve(from)?;
+        let new = self.dirs.resolve(to)?;
+        rustix::fs::renameat(old.dir(), old.path, new.dir(), new.path)
             .map_err(|errno| with_context(&format!("rename {} to", from.display()), to, errno))?;
         self.close(to);
         if let Some(at) = self.position(from) {
@@ -396,7 +395,8 @@ impl Handles {
 
     fn remove(&mut self, path: &Path) -> io::Result<()> {
         self.close(path);
-        match super::gradual_delete::remove(path) {
+        let place = self.dirs.resolve(path)?;
+        match super::gradual_delete::remove(place.dir(), place.path) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             Err(errno) => Err(with_context("remove", path, errno)),
         }
@@ -408,8 +408,8 @@ impl Handles {
             // It is mostly among the last two, for which `rotate_left` is slow.
             Some(at) => (at + 1..self.open.len()).for_each(|next| self.open.swap(next - 1, next)),
             None => {
-                let file = retry(|| rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()))
-                    .map_err(|errno| with_context("open", path, errno))?;
+                let place = self.dirs.resolve(path)?;
+                let file = place.open(OFlags::RDWR).map_err(|errno| with_context("open", path, errno))?;
                 self.keep(path.to_owned(), file);
             }
         }
@@ -436,7 +436,7 @@ impl Handles {
 }
 
 /// Writes all of `bufs` from `offset` on, in as few system calls as the kernel allows.
-fn write_all(file: &OwnedFd, mut offset: u64, bufs: &[Bytes]) -> io::Result<()> {
+pub(super) fn write_all(file: &OwnedFd, mut offset: u64, bufs: &[Bytes]) -> io::Result<()> {
     let (mut one, mut many);
     let mut rest: &mut [IoSlice<'_>] = match bufs {
         [buf] if !buf.is_empty() => {
@@ -461,7 +461,7 @@ fn write_all(file: &OwnedFd, mut offset: u64, bufs: &[Bytes]) -> io::Result<()> 
 }
 
 /// Up to `len` bytes, fewer at the end of the file.
-fn read_at(file: &OwnedFd, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {
+pub(super) fn read_at(file: &OwnedFd, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {
     let size = u64::try_from(rustix::fs::fstat(file)?.st_size).unwrap_or(0);
     let available = usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX);
     let mut bytes = vec![0; len.min(available)];
@@ -498,9 +498,26 @@ fn space_of(dir: &Path) -> Option<Space> {
     })
 }
 
-fn sync_dir(path: &Path) -> io::Result<()> {
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let dir = rustix::fs::open(path, flags, Mode::empty())
+pub(super) fn create_dir(dirs: &LockedDirs, path: &Path) -> io::Result<()> {
+    let missing: Vec<&Path> =
+        path.ancestors().filter(|dir| !dir.as_os_str().is_empty()).take_while(|p| !p.is_dir()).collect();
+    for dir in missing.into_iter().rev() {
+        let place = dirs.resolve(dir)?;
+        match rustix::fs::mkdirat(place.dir(), place.path, Mode::from_raw_mode(0o700)) {
+            Err(errno) if errno != Errno::EXIST || !dir.is_dir() => {
+                return Err(with_context("create directory", dir, errno));
+            }
+            _ => sync_dir(dirs, parent(dir))?,
+        }
+    }
+    // The process that created the directory may have died before it could fsync the parent.
+    sync_dir(dirs, parent(path))
+}
+
+fn sync_dir(dirs: &LockedDirs, path: &Path) -> io::Result<()> {
+    let place = dirs.resolve(path)?;
+    let dir = place
+        .open(OFlags::RDONLY | OFlags::DIRECTORY)
         .map_err(|errno| with_context("open directory", path, errno))?;
     rustix::fs::fsync(&dir).map_err(|errno| with_context("fsync directory", path, errno))
 }
@@ -521,36 +538,6 @@ fn file_fingerprint(path: &Path) -> Option<String> {
     Some(format!("{}-{}", metadata.ino(), created.as_nanos()))
 }
 
-fn take_lock(dir: &Path) -> io::Result<OwnedFd> {
-    let path = dir.join(LOCK_FILE);
-    let flags = OFlags::CREATE | OFlags::RDWR | OFlags::CLOEXEC;
-    let file = rustix::fs::open(&path, flags, Mode::from_raw_mode(0o600))
-        .map_err(|errno| with_context("open", &path, errno))?;
-    match retry(|| rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)) {
-        Ok(()) => {}
-        Err(Errno::WOULDBLOCK) => return Err(already_locked_error(dir, &file)),
-        Err(errno) => return Err(with_context("lock", &path, errno)),
-    }
-    let pid = Bytes::from(format!("{}\n", rustix::process::getpid()));
-    rustix::fs::ftruncate(&file, 0)
-        .map_err(io::Error::from)
-        .and_then(|()| write_all(&file, 0, &[pid]))
-        .map_err(|error| with_context("write", &path, error))?;
-    Ok(file)
-}
-
-fn already_locked_error(dir: &Path, lock: &OwnedFd) -> io::Error {
-    let pid = read_at(lock, 0, 32).unwrap_or_default();
-    let holder = match str::from_utf8(&pid).map(str::trim) {
-        Ok(pid) if !pid.is_empty() => format!("process {pid}"),
-        _ => "another process".to_owned(),
-    };
-    io::Error::new(
-        io::ErrorKind::ResourceBusy,
-        format!("data directory {} is in use by {holder}: stop it, or use another directory", dir.display()),
-    )
-}
-
 /// The environment variable that names a file to read the boot ID from, instead of the kernel's.
 /// `quorate torture` uses it to signal a simulated power loss without a reboot.
 pub const BOOT_ID_FILE: &str = "QUORATE_BOOT_ID_FILE";
@@ -564,7 +551,7 @@ fn boot_id() -> String {
     }
 }
 
-fn retry<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
+pub(super) fn retry<T>(mut call: impl FnMut() -> Result<T, Errno>) -> Result<T, Errno> {
     rustix::io::retry_on_intr(&mut call)
 }
 
@@ -575,7 +562,7 @@ fn read_error(path: &Path, errno: Errno) -> io::Error {
 }
 
 /// Adds the operation and path to an error. Keeps the kind, so that callers can detect a full disk.
-fn with_context(operation: &str, path: &Path, error: impl Into<io::Error>) -> io::Error {
+pub(super) fn with_context(operation: &str, path: &Path, error: impl Into<io::Error>) -> io::Error {
     let error = error.into();
     io::Error::new(error.kind(), format!("{operation} {}: {error}", path.display()))
 }

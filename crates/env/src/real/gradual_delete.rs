@@ -1,13 +1,13 @@
 //! Frees the space of deleted files gradually. A file system that frees a gigabyte at once stalls every fsync
 //! for hundreds of milliseconds.
 
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{LazyLock, mpsc};
 use std::thread;
 
-use rustix::fs::{Mode, OFlags, fstat, fstatvfs, ftruncate};
+use rustix::fs::{AtFlags, Mode, OFlags, fstat, fstatvfs, ftruncate};
 
 use crate::clock::Instant;
 
@@ -65,9 +65,10 @@ static QUEUE: LazyLock<mpsc::SyncSender<Unlinked>> = LazyLock::new(|| {
 });
 
 /// Unlinks the file now and frees its space in the background.
-pub(super) fn remove(path: &Path) -> rustix::io::Result<()> {
-    let file = rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW, Mode::empty());
-    rustix::fs::unlink(path)?;
+pub(super) fn remove(dir: BorrowedFd<'_>, path: &Path) -> rustix::io::Result<()> {
+    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+    let file = rustix::fs::openat(dir, path, flags, Mode::empty());
+    rustix::fs::unlinkat(dir, path, AtFlags::empty())?;
     if let Ok(file) = file
         && let Some(bytes) = next_length(&file).filter(|bytes| *bytes >= QUEUED_BYTES_MIN)
     {
@@ -105,7 +106,7 @@ mod tests {
         let file = std::fs::File::create(&name).unwrap();
         file.set_len(3 * STEP_BYTES).unwrap();
         std::fs::hard_link(&name, &other).unwrap();
-        remove(&name).unwrap();
+        remove(rustix::fs::CWD, &name).unwrap();
         truncate_gradually(Unlinked::new(file.into(), 0));
         assert!(!name.exists() && other.metadata().unwrap().len() == 3 * STEP_BYTES);
     }

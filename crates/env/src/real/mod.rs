@@ -3,6 +3,7 @@
 //! - `disk`: files, with one writer thread per queue.
 //! - `direct`: appends to the log with direct I/O.
 //! - `gradual_delete`: frees the space of large deleted files in steps.
+//! - `locked_dirs`: keeps operations in the data directory that was locked.
 //! - `net`: TCP.
 //! - `local`: Unix sockets.
 //! - `io_threads`: threads that serve client connections.
@@ -14,6 +15,7 @@ mod disk;
 pub(crate) mod gradual_delete;
 mod io_threads;
 mod local;
+mod locked_dirs;
 mod net;
 mod random;
 mod resolver;

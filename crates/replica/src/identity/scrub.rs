@@ -8,9 +8,10 @@ impl Identity {
     /// Writes the identity file again if it is missing or damaged. Blocks.
     ///
     /// # Errors
-    /// Also if another process has taken the data directory over. This node must then repair nothing in it.
+    /// Also if another process has taken the data directory over, which stops this node.
     pub(crate) fn scrub(&self) -> io::Result<()> {
         let (disk, dir) = (&self.env.disk, self.dir());
+        disk.check_lock(dir)?;
         match disk.read(&self.path, 0, FILE_BYTES_MAX) {
             Ok(bytes) if has_valid_checksum(&bytes) => {
                 let found = parse(&self.path, &bytes)?;
@@ -18,18 +19,15 @@ impl Identity {
                 if (found.incarnation, found.start) == (self.incarnation(), self.start()) {
                     return Ok(());
                 }
-                return Err(io::Error::other(format!(
-                    "another process has replaced {}",
-                    self.path.display()
-                )));
+                let error = io::Error::other(format!("another process has replaced {}", self.path.display()));
+                disk.stop_node(&error);
+                return Err(error);
             }
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
 
         disk.create_dir(dir)?;
-        // The lock file may be gone too.
-        let _held_already = disk.lock(dir);
         self.save()?;
 
         let damage = format_args!("{} is missing or damaged", self.path.display());

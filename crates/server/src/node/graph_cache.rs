@@ -110,6 +110,7 @@ impl GraphCache for GraphFiles {
         let path = self.path(id);
         let [new, old] = ["new", "old"].map(|extension| path.with_extension(extension));
         let replace = || {
+            self.disk.check_lock(&self.dir)?;
             if !self.dir.exists() {
                 DirBuilder::new().mode(0o700).create(&self.dir)?;
             }
@@ -117,7 +118,10 @@ impl GraphCache for GraphFiles {
             // This sets the mode that other data files have.
             self.disk.run(vec![Op::Create { path: new.clone(), len: 0 }])?;
             write(new.to_str().ok_or(io::ErrorKind::InvalidFilename)?)?;
+            self.disk.check_lock(&self.dir)?;
             append_trailer(&File::options().read(true).write(true).open(&new)?, bytes, default_ef as u64)?;
+            // Each of the writes can take minutes.
+            self.disk.check_lock(&self.dir)?;
             // Without a second name, the rename would free the old file at once.
             let _missing = fs::hard_link(&path, &old);
             fs::rename(&new, &path)

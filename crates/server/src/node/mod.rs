@@ -30,7 +30,8 @@ use quorate_admin::traces;
 use quorate_backup::{Progress, Schedule};
 use quorate_cluster::config::Config;
 use quorate_cluster::{Cluster, Keep, StartArgs, role};
-use quorate_env::{Env, Instant, clock, real};
+use quorate_env::disk::DirectoryReplaced;
+use quorate_env::{Disk, Env, Instant, clock, real};
 use quorate_keyspace::level;
 use quorate_replica::{Executor, Member, STACK_BYTES, Timing};
 use quorate_session::{Configured, OriginTransport, Process, ServeArgs, record_outages, serve};
@@ -68,7 +69,8 @@ fn exit_after_disk_error(error: &io::Error) {
     tracing::error!("this node is stopping after a disk error: {error}");
     crate::process::log_limit::end_period();
     crash_marker::end();
-    std::process::exit(1);
+    // After a restart, a single node would create an empty database in the place of a detached disk.
+    std::process::exit(if DirectoryReplaced::is_cause_of(error) { crate::EXIT_REMOVED.into() } else { 1 });
 }
 
 /// Runs the node until a signal or a client stops it.
@@ -123,6 +125,7 @@ async fn serve_node(
     cores: usize,
 ) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
+    let disk = env.disk.clone();
     let start = args.lifecycle.prepare(start_args(&args)?)?;
     let keep = start.keep;
     let is_restless = std::env::var_os(real::RESTLESS).is_some();
@@ -166,7 +169,7 @@ async fn serve_node(
         biased;
         _ = signals.next() => return Ok(()),
         result = quorate_cluster::start(env.clone(), start) =>
-            result.inspect_err(|error| args.lifecycle.record_exit(error))?,
+            result.inspect_err(|error| args.lifecycle.record_exit(&*disk, error))?,
     };
     let _first = cluster_cell.set(cluster.clone());
     let _first = dashboard.cluster.set(ClusterView::start(cluster.clone(), status, board.clone()));
@@ -177,7 +180,7 @@ async fn serve_node(
     stall_monitor::start(cluster.clone(), slow_work, signals.flag())
         .context("cannot start the stall monitor")?;
     let dir = args.data_dir.clone();
-    let stop = stop(signals, cluster.clone(), args.config.clone(), args.lifecycle.clone());
+    let stop = stop(signals, cluster.clone(), args.config.clone(), args.lifecycle.clone(), disk.clone());
     args.config.add_validator(|changes| match changes.iter().find(|change| change.name == "backup-to") {
         Some(new) => quorate_backup::check_location(&new.value).map_err(|why| (new.name, why.to_string())),
         None => Ok(()),
@@ -197,6 +200,7 @@ async fn serve_node(
     let tally = origins.as_ref().map(|http| http.counters.clone()).unwrap_or_default();
     let graph_thread =
         GraphThread::start(&env, &dir, cluster.clone()).context("cannot start the graph thread")?;
+    let disk_for_outages = disk.clone();
     let serve_args = ServeArgs {
         env,
         cluster: cluster.clone(),
@@ -244,12 +248,13 @@ async fn serve_node(
                 return;
             }
             tokio::task::spawn_local(quorate_backup::run_schedule(schedule, node.clone()));
-            let (served, keep) = crash_marker::last_served(&dir);
+            let (served, keep) = crash_marker::last_served(disk_for_outages, &dir);
             tokio::task::spawn_local(record_outages(node.clone(), served, keep));
         }),
     };
-    let served =
-        serve(serve_args, Box::pin(stop)).await.inspect_err(|error| args.lifecycle.record_exit(error));
+    let served = serve(serve_args, Box::pin(stop))
+        .await
+        .inspect_err(|error| args.lifecycle.record_exit(&*disk, error));
     if let Err(error) = shut_down(&cluster).await {
         // Raft fails too if it has entries for a replica that has ended. The replica's error is the cause,
         // and may ask for a restart.
@@ -274,13 +279,19 @@ fn report_kept_settings(cluster: &Cluster, config: &Config, keep: Keep) {
 }
 
 /// Returns at the first stop signal. A second signal ends the connection drain (`shutdown-drain`) early.
-async fn stop(mut signals: Signals, cluster: Cluster, config: Config, lifecycle: Lifecycle) {
+async fn stop(
+    mut signals: Signals,
+    cluster: Cluster,
+    config: Config,
+    lifecycle: Lifecycle,
+    disk: Arc<dyn Disk>,
+) {
     let signal = signals.next().await;
     tracing::info!("{signal}");
     systemd::notify(systemd::STOPPING);
     let drain = config.shutdown_drain();
-    if lifecycle.is_asked_to_leave() {
-        return lifecycle.leave(&cluster, drain).await;
+    if lifecycle.is_asked_to_leave(&*disk) {
+        return lifecycle.leave(&*disk, &cluster, drain).await;
     }
     if drain.is_zero() {
         return;

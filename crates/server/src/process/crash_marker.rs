@@ -19,6 +19,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use quorate_env::Disk;
 use quorate_replica::{ApplyProgress, EntryId, RECORD_FILE, RUNBOOK, RecordFile, entry_name};
 
 /// The file with the time at which the process last served a client.
@@ -91,13 +92,17 @@ fn without_deadlock<T: Send + 'static>(act: fn(&ApplyProgress) -> T) -> io::Resu
 
 /// Returns the time at which the previous process last served (Unix milliseconds), and a function that
 /// records it for this one.
-pub(crate) fn last_served(dir: &Path) -> (Option<u64>, impl Fn(u64) + use<>) {
+pub(crate) fn last_served(disk: Arc<dyn Disk>, dir: &Path) -> (Option<u64>, impl Fn(u64) + use<>) {
     let path = dir.join(SERVED);
     let last = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
     // A busy disk blocks the write for longer than an election timeout (R20). A failed or skipped one only
     // makes the next outage look longer.
     let (times, received) = mpsc::sync_channel::<u64>(1);
-    let write = move || received.into_iter().for_each(|ms| drop(fs::write(&path, format!("{ms}\n"))));
+    let write = move || {
+        for ms in received {
+            let _ = disk.check_lock(&path).and_then(|()| fs::write(&path, format!("{ms}\n")));
+        }
+    };
     drop(thread::Builder::new().name("last-served".to_owned()).spawn(write));
     (last, move |ms| _ = times.try_send(ms))
 }
@@ -116,7 +121,8 @@ mod tests {
     #[test]
     fn a_blocked_write_of_the_time_does_not_block_the_caller() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, (_, keep)) = (dir.path().join(SERVED), last_served(dir.path()));
+        let path = dir.path().join(SERVED);
+        let (_, keep) = last_served(quorate_env::real::env().unwrap().disk, dir.path());
         // Opening a FIFO blocks until it has a reader.
         mkfifoat(CWD, &path, Mode::RWXU).unwrap();
         (1..10).for_each(keep);

@@ -23,7 +23,7 @@ use std::time::Duration;
 use anyhow::Context;
 use quorate_backup::recover::{LEFT, REMOVED_NEW};
 use quorate_cluster::{BootstrapMode, Cluster, Removed, StartArgs, Superseded};
-use quorate_env::sleep;
+use quorate_env::{Disk, sleep};
 use quorate_replica::dropped;
 use quorate_replica::{Admin, Outcome, Secret};
 
@@ -120,13 +120,13 @@ impl Lifecycle {
     }
 
     /// Whether the operator has asked this node to leave when it stops.
-    pub(crate) fn is_asked_to_leave(&self) -> bool {
-        self.data_dir.join(LEAVE).exists()
+    pub(crate) fn is_asked_to_leave(&self, disk: &dyn Disk) -> bool {
+        matches!(disk.len(&self.data_dir.join(LEAVE)), Ok(Some(_)))
     }
 
     /// Removes this node from its cluster. It keeps voting until the removal is committed, so several nodes
     /// can leave at once.
-    pub(crate) async fn leave(&self, cluster: &Cluster, drain: Duration) {
+    pub(crate) async fn leave(&self, disk: &dyn Disk, cluster: &Cluster, drain: Duration) {
         let id = cluster.node_id();
         tracing::info!("node {id} is leaving the cluster");
         cluster.set_stopping();
@@ -140,7 +140,7 @@ impl Lifecycle {
             match cluster.admin(Admin::Remove(id)).await {
                 Outcome::Done(text) => {
                     tracing::info!("{text}");
-                    self.mark_removed(true);
+                    self.mark_removed(disk, true);
                     break;
                 }
                 outcome => report(&mut last, format!("node {id} cannot leave yet: {}", reason(outcome))),
@@ -151,14 +151,15 @@ impl Lifecycle {
     }
 
     /// Records the removal if `error`, which stops the node, is [`Removed`] or [`Superseded`].
-    pub(crate) fn record_exit(&self, error: &io::Error) {
+    pub(crate) fn record_exit(&self, disk: &dyn Disk, error: &io::Error) {
         if error.get_ref().is_some_and(|inner| inner.is::<Removed>() || inner.is::<Superseded>()) {
-            self.mark_removed(false);
+            self.mark_removed(disk, false);
         }
     }
 
-    fn mark_removed(&self, has_left: bool) {
+    fn mark_removed(&self, disk: &dyn Disk, has_left: bool) {
         let mark = || {
+            disk.check_lock(&self.data_dir)?;
             fs::create_dir_all(self.data_dir.join(REMOVED_NEW))?;
             if has_left {
                 File::create(self.data_dir.join(REMOVED_NEW).join(LEFT))?;
