@@ -97,7 +97,7 @@ impl Keyspace {
             self.take_keys_of(&mut other)?;
             self.take_rest_of(&other);
             if other.settings.arrived_version > 0
-                && other.slot_map().is_some_and(|slot_map| slot_map.uses(other.shard()))
+                && other.slot_map().is_some_and(|slot_map| slot_map.may_have_keys(other.shard()))
             {
                 self.merge_owned_state(&other);
             }

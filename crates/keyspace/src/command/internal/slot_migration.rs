@@ -239,7 +239,7 @@ impl Keyspace {
     /// Copies the ONCE sessions. A retry is routed to the current shard of its keys, and sessions do not
     /// record keys, so all results are copied.
     fn put_sessions(&self, to: &Self, steps: &mut Vec<u8>) {
-        let is_new = to.slot_map().is_none_or(|slot_map| !slot_map.uses(to.shard()));
+        let is_new = to.slot_map().is_none_or(|slot_map| !slot_map.may_have_keys(to.shard()));
         self.meta.sessions.updates_for(&to.meta.sessions, is_new, |session, handed| match handed {
             SessionUpdate::Begin(owner) => {
                 put_owned(steps, 0, &[b"\0session", session.to_string().as_bytes(), b"begin"], owner)
@@ -378,4 +378,48 @@ pub(crate) fn users(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     taken.map_err(|_| CommandError::SYNTAX)?;
     reply.ok();
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::sharding::slot_map::moves::SlotMigration;
+
+    const SESSION: u64 = 7;
+
+    /// Log 0, and log 1 after its last keys have left it in a key range. Log 1 has dropped the session as
+    /// idle, and does not know that the migration has finished.
+    fn logs() -> [Keyspace; 2] {
+        let [there, back] = ["1", "0"].map(|to| SlotMigration::parse("user:0..100", to).unwrap());
+        let before = SlotMap::default().with_new_shard().after(&there);
+        let leg = before.next_leg(&back).unwrap();
+        let stale = before.advanced(&leg, leg.ranks.end, Vec::new()).unwrap();
+
+        let mut first = Keyspace::new(1);
+        first.set_metadata(SLOT_MAP_SETTING, Some(stale.after(&back).to_string().as_bytes()));
+        first.meta.sessions.begin(SESSION, None, 0);
+
+        let mut emptied = Keyspace::new(1);
+        for (name, value) in [(SHARD, "1"), (ARRIVED, "1"), (SLOT_MAP_SETTING, stale.to_string().as_str())] {
+            emptied.set_metadata(name, Some(value.as_bytes()));
+        }
+        [first, emptied]
+    }
+
+    #[test]
+    fn a_log_that_a_key_range_has_left_gets_the_once_sessions_again() {
+        let [first, emptied] = logs();
+        let mut steps = Vec::new();
+        first.put_sessions(&emptied, &mut steps);
+
+        let mut expected = Vec::new();
+        put(&mut expected, 0, &[b"\0session", SESSION.to_string().as_bytes(), b"begin"]);
+        assert_eq!(steps, expected);
+    }
+
+    #[test]
+    fn a_log_that_a_key_range_has_left_ends_no_once_session_in_a_restore() {
+        let [first, emptied] = logs();
+        assert!(first.merge(vec![emptied]).unwrap().meta.sessions.contains(SESSION));
+    }
 }

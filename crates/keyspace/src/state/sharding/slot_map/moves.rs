@@ -190,6 +190,16 @@ impl SlotMap {
         self.legs_left(of).next()
     }
 
+    /// Whether a shard can still have keys. Unlike [`Self::uses`], this ignores the rule of a key range that
+    /// has left the shard: only log 0 learns that the migration has finished.
+    #[must_use]
+    pub fn may_have_keys(&self, shard: usize) -> bool {
+        match self.in_progress() {
+            Some(of) if self.legs_left(of).all(|leg| leg.from != shard) => self.after(of).uses(shard),
+            _ => self.uses(shard),
+        }
+    }
+
     /// The number of slots in which keys have yet to move. A key range has keys in all slots.
     #[must_use]
     pub fn slots_left(&self, of: &SlotMigration) -> usize {
