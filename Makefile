@@ -90,7 +90,7 @@ check: ## formatting, linters and the command tests
 	@$(PHASES) tools +style clippy quick
 
 test: ## a check of every promise, feature and released format, within the budget of docs/internals/build.md; CI runs this
-	@$(PHASES) --budget tools/budgets/test.json +programs tools style deny bytecode wait test-programs clippy e2e unit
+	@$(PHASES) --budget tools/budgets/test.json +programs tools style deny bytecode wait test-programs +clippy e2e wait unit
 
 test-extended: ## the tests marked `extended`: full sizes, most libraries, more seeds, and the runs with injected bugs
 	@$(PHASES) --budget tools/budgets/test-extended.json +programs tools wait test-programs simulator +few-seeds +unit-extended e2e-extended

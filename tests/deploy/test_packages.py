@@ -26,8 +26,13 @@ def test_the_service_is_understood(tmp_path):
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool: run tools/install-tools")
-def test_alerts_come_when_they_should():
+def test_the_alert_rules_are_valid():
     assert "SUCCESS" in run("promtool", "check", "rules", DEPLOY / "prometheus" / "alerts.yml")
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool: run tools/install-tools")
+def test_alerts_come_when_they_should():
     run("promtool", "test", "rules", DEPLOY / "prometheus" / "alerts-test.yml")
 
 
