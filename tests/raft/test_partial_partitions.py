@@ -144,6 +144,22 @@ def test_a_login_during_a_partition_does_not_outlast_its_revocation(cluster, pat
         eventually(lambda: earlier.call("GET", "key") is None, "the earlier login stays, as in Redis")
 
 
+@pytest.mark.parametrize("misses_a_write", [False, True])
+def test_a_client_that_connects_to_a_cut_off_node_leaves_after_a_failed_write(cluster, paths, misses_a_write):
+    leader = cluster.leader()
+    lagging = cluster.others(leader)[0]
+    paths.firewalled = lagging
+    # The node then completes no read, so the login of the client is provisional.
+    assert not misses_a_write or can_write(leader)
+    eventually(lambda: "no quorum: disconnecting" in lagging.log(), "the node is isolated", timeout=60)
+    with lagging.connect(timeout=60) as client:
+        client.call("READONLY")
+        with pytest.raises(ErrorReply, match="^CLUSTERDOWN NOQUORUM"):
+            client.call("SET", "key", 1)
+        with pytest.raises((ConnectionError, EOFError)):
+            client.receive()
+
+
 @pytest.mark.parametrize("bug", [None, "ProvisionalLoginIsTrusted"])
 def test_a_node_that_has_missed_the_first_password_forwards_no_anonymous_write(make_cluster, bug):
     # After `write-timeout` without a quorum, a node refuses every write.

@@ -163,6 +163,15 @@ impl Consensus {
         self.freshness.age()
     }
 
+    /// [`Self::read_age`], if it exceeds `grace` plus four round trips to the leader. A follower's read takes
+    /// up to two, and the next one starts after it.
+    #[must_use]
+    pub fn overdue_read_age(&self, grace: Duration) -> Option<Duration> {
+        let age = self.read_age().filter(|age| *age > grace)?;
+        let round_trips = self.view().leader.map(|id| self.peers.round_trip(id).timeout(Duration::ZERO));
+        (age > grace + round_trips.unwrap_or_default()).then_some(age)
+    }
+
     /// Since when this node has been asking for a read index in vain. Unlike [`Self::read_age`], this does
     /// not depend on the speed of apply.
     #[must_use]

@@ -41,6 +41,7 @@ impl State {
             self.forget_watches();
         }
         self.note_refused(command, args);
+        self.node.disconnect_after_refusal(&self.connection);
         Some(self.refuse(&Failure::NoQuorum.error()))
     }
 

@@ -109,6 +109,15 @@ impl Node {
         c.disconnect.get().is_some()
     }
 
+    /// Starts to disconnect a client whose command has failed for lack of a quorum without being in flight.
+    pub(crate) fn disconnect_after_refusal(&self, c: &Connection) {
+        let may_leave = c.disconnect.get().is_none() && c.link.borrow().secret.is_none();
+        if may_leave && self.config.quorum_loss_disconnect() && self.lacks_quorum(0) {
+            c.disconnect.set(Some(Disconnect::Pending { log: 0, applied: c.position.seen.get() }));
+            c.wake.notify_one();
+        }
+    }
+
     fn measure_quorum_waits(&self) {
         let (consensus, uncalled) = (self.cluster.consensus(), &self.quorum_waits.uncalled);
         let leader = consensus.view().leader.filter(|id| *id != self.cluster.node_id());

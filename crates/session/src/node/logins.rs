@@ -14,8 +14,8 @@ use super::Node;
 use crate::connection::Connection;
 use crate::connection::auth::Credentials;
 
-/// The users count as outdated if no linearizable read has confirmed them for this long. A failover takes
-/// less.
+/// The users count as outdated if no linearizable read has confirmed them for this long, besides the time
+/// that reads spend on the network. A failover takes less.
 const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The user that these credentials authenticate, if any.
@@ -35,8 +35,7 @@ pub(crate) fn verify<'a>(users: &'a Acl, credentials: &Credentials) -> Option<&'
 impl Node {
     /// For how long the users may have been outdated, if that is unusually long. May be called during apply.
     pub(crate) fn users_outdated_for(&self) -> Option<Duration> {
-        let age = self.replica.consensus().read_age().filter(|_| !self.is_witness);
-        age.filter(|age| *age > CONFIRMATION_AGE_MAX)
+        self.replica.consensus().overdue_read_age(CONFIRMATION_AGE_MAX).filter(|_| !self.is_witness)
     }
 
     /// Whether a recent linearizable read has confirmed the users. Every log has them, so an outage of log 0
@@ -49,7 +48,8 @@ impl Node {
         let users = self.replica.with_keyspace(|k| k.users().clone());
         let has_them = |k: &Keyspace| !k.is_metadata_only() && *k.users() == users;
         self.shards.all().iter().skip(1).any(|log| {
-            let is_current = log.consensus().read_age().is_some_and(|age| age <= CONFIRMATION_AGE_MAX);
+            let is_overdue = log.consensus().overdue_read_age(CONFIRMATION_AGE_MAX).is_some();
+            let is_current = log.consensus().read_age().is_some() && !is_overdue;
             is_current && log.with_keyspace(has_them)
         })
     }
