@@ -136,6 +136,19 @@ def test_logs_close_only_when_the_backups_have_them(make_cluster, tmp_path):
     assert restored_values(make_cluster, place, "--cluster", chain) == {b"last"}
 
 
+def test_a_close_restarts_no_node_after_a_key_range_has_moved(make_cluster):
+    (node,) = make_cluster(SEPARATE).start(1).nodes
+    node.call("MSET", *(word for n in range(100) for word in (f"user:{n}", n)))
+    node.call("QUORATE", "SLOTS", "MOVE", "user:0..100", "TO", 1)
+    eventually(lambda: node.status()["slots-to-move"] == 0, "the range has moved", timeout=90)
+    assert node.call("QUORATE", "SLOTS", "OF", "user:5") == 1
+    with node.connect(timeout=90) as connection:
+        merge_and_close(node)
+        eventually(lambda: "has closed all logs" in node.log(), "the node follows the close")
+        assert connection.call("DBSIZE") == 100
+    assert "this node restarts" not in node.log()
+
+
 def test_a_transaction_that_was_queued_before_a_close_is_executed(make_cluster):
     (node,) = make_cluster(SEPARATE).start(1).nodes
     key = next(key for key in KEYS if node.call("QUORATE", "SLOTS", "OF", key) == 2)

@@ -76,7 +76,7 @@ impl Shards {
 /// Whether a replica has applied the migration that took its last keys. That of a witness has no keys to
 /// begin with.
 fn is_emptied(log: &Replica) -> bool {
-    let has_no_slots = |k: &Keyspace| k.slot_map().is_none_or(|slot_map| !slot_map.uses(k.shard()));
+    let has_no_slots = |k: &Keyspace| k.slot_map().is_none_or(|slot_map| !slot_map.may_have_keys(k.shard()));
     log.consensus().identity().is_witness() || (!log.is_non_hosting() && log.with_keyspace(has_no_slots))
 }
 
