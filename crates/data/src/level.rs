@@ -169,6 +169,8 @@ pub struct Behaviour {
     pub checks_table_order: bool,
     /// On every CPU, a script gets the NaNs, remainders and integer conversions of x86-64.
     pub has_portable_numbers: bool,
+    /// Lua hashes every byte of a string, which changes the order of tables with long keys.
+    pub hashes_whole_strings: bool,
     /// The subscribers of a capture get `LOST` for an expiry or an eviction outside the log of its stream.
     pub reports_missed_changes: bool,
     /// A saga step that a worker has claimed and released with `SILENT` is still compensated.
@@ -247,6 +249,7 @@ impl Behaviour {
             protects_origins: level >= 9,
             checks_table_order: level >= 9,
             has_portable_numbers: level >= 9,
+            hashes_whole_strings: level >= 9,
             reports_missed_changes: level >= 9,
             compensates_released_steps: level >= 9,
             answers_retries_first: level >= 9,

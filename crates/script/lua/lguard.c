@@ -53,11 +53,55 @@ void luaG_comparing (lua_State *L, const TString *l, const TString *r) {
 }
 
 
+/*
+** Lua's own hash samples at most 32 bytes. Strings that differ only in the
+** others share one chain, so that creating them takes quadratic time.
+*/
+unsigned int luaG_hash (const char *str, size_t l) {
+  const uint64_t factor = UINT64_C(0x9e3779b97f4a7c15);
+  uint64_t h = l;
+  size_t at;
+  lua_assert(l >= 8);
+  for (at = 0; at < l; at += 8) {
+    /* the last word may overlap the one before it */
+    const unsigned char *p = (const unsigned char *)str + (at + 8 <= l ? at : l - 8);
+    uint64_t word = (uint64_t)p[0] | (uint64_t)p[1] << 8 | (uint64_t)p[2] << 16 | (uint64_t)p[3] << 24 |
+                    (uint64_t)p[4] << 32 | (uint64_t)p[5] << 40 | (uint64_t)p[6] << 48 | (uint64_t)p[7] << 56;
+    h = (h ^ word) * factor;
+    h ^= h >> 32;
+  }
+  return (unsigned int)((h * factor) >> 32);
+}
+
+
+LUA_API void lua_guardhashes (lua_State *L) {
+  G(L)->guarded |= GUARDED_HASHES;
+}
+
+
+/*
+** Does what a collection does to the keys without a value. That decides where
+** they are inserted again, and so the order of the table. Collections between
+** two runs differ between nodes.
+*/
+static void dropemptykeys (Table *t) {
+  int i;
+  for (i = 0; i < sizenode(t); i++) {
+    Node *n = gnode(t, i);
+    if (ttisnil(gval(n)) && iscollectable(gkey(n)))
+      setttype(gkey(n), LUA_TDEADKEY);
+  }
+}
+
+
 static void settle (lua_State *L) {
   GCObject *o;
   for (o = G(L)->rootgc; o != NULL; o = o->gch.next) {
-    if (o->gch.tt == LUA_TTABLE && gco2h(o) != hvalue(registry(L)))
+    if (o->gch.tt == LUA_TTABLE && gco2h(o) != hvalue(registry(L))) {
+      if ((G(L)->guarded & GUARDED_ORDER) && !(gco2h(o)->marks & MARK_SETTLED))
+        dropemptykeys(gco2h(o));
       gco2h(o)->marks |= MARK_SETTLED;
+    }
     else if (o->gch.tt == LUA_TUPVAL)
       gco2uv(o)->settled = 1;
   }
@@ -73,7 +117,7 @@ static Table *table_at (lua_State *L, int idx) {
 LUA_API int lua_guard (lua_State *L, int what, int idx) {
   int touched = G(L)->touched;
   switch (what) {
-    case LUA_GUARDON: G(L)->guarded = 1; break;
+    case LUA_GUARDON: G(L)->guarded |= 1; break;
     case LUA_GUARDLOCK: table_at(L, idx)->marks |= MARK_READONLY; break;
     case LUA_GUARDUNLOCK: table_at(L, idx)->marks &= cast_byte(~MARK_READONLY); break;
     case LUA_GUARDSETTLE: settle(L); G(L)->touched = 0; break;

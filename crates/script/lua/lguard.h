@@ -60,6 +60,9 @@ LUA_API int lua_toint (lua_State *L, lua_Number n);
 LUA_API long lua_tolong (lua_State *L, lua_Number n);
 LUA_API unsigned long lua_toulong (lua_State *L, lua_Number n);
 
+/* hashes every byte of a string from here on; for a new state, before it has long strings */
+LUA_API void lua_guardhashes (lua_State *L);
+
 /* instructions until the next hook: `to' goes on where `from' is */
 LUA_API void lua_movecount (lua_State *from, lua_State *to);
 
@@ -88,6 +91,7 @@ LUA_API void lua_pushclosure (lua_State *L, const void *f);
 /* bits of `guarded'; another field would change the memory use of released versions */
 #define GUARDED_ORDER	2	/* after lua_guardorder */
 #define GUARDED_NUMBERS	4	/* after lua_guardnumbers */
+#define GUARDED_HASHES	8	/* after lua_guardhashes */
 
 #define MARK_READONLY	1	/* it cannot be changed */
 #define MARK_SETTLED	2	/* a change is noted */
@@ -101,6 +105,7 @@ LUA_API void lua_pushclosure (lua_State *L, const void *f);
 	((G(L)->guarded & GUARDED_NUMBERS) ? luaG_unfusedmod(a, b) : luai_nummod(a, b))
 
 lua_Number luaG_unfusedmod (lua_Number a, lua_Number b);
+unsigned int luaG_hash (const char *str, size_t l);
 void luaG_write (lua_State *L, Table *t);
 void luaG_work (lua_State *L, size_t n);
 void luaG_comparing (lua_State *L, const TString *l, const TString *r);

@@ -49,6 +49,7 @@ unsafe extern "C" {
     fn lua_hadaddresses(table: *const c_void) -> c_int;
     fn lua_guardorder(state: *mut lua_State);
     fn lua_guardnumbers(state: *mut lua_State);
+    fn lua_guardhashes(state: *mut lua_State);
 }
 
 /// A command that a fast path has executed, and that the general function must complete.
@@ -82,6 +83,12 @@ pub(super) fn guard_table_order(lua: &Lua) -> mlua::Result<()> {
 pub(super) fn guard_numbers(lua: &Lua) -> mlua::Result<()> {
     // SAFETY: the C function only sets a field of the global state.
     unsafe { lua.exec_raw((), |state| lua_guardnumbers(state)) }
+}
+
+/// Makes Lua hash every byte of a string. Call it before the interpreter has any string of 32 bytes or more.
+pub(super) fn guard_hashes(lua: &Lua) -> mlua::Result<()> {
+    // SAFETY: the C function only sets a field of the global state.
+    unsafe { lua.exec_raw((), |state| lua_guardhashes(state)) }
 }
 
 /// Whether the last garbage collection of the current run has met a weak table.

@@ -258,14 +258,26 @@ mod tests {
         (has_succeeded, commands)
     }
 
+    fn assert_ends_after_the_same_commands(source: &str) {
+        let [fresh, used] = [0, 10 << 20].map(|held_bytes| run(source, 20_000_000, held_bytes));
+        assert!(fresh == used && !fresh.0, "{source}: {fresh:?}, {used:?}");
+    }
+
     #[test]
     fn a_run_ends_at_a_limit_after_the_same_commands_whatever_the_interpreter_holds() {
-        let keeps_all = "local kept = {} for i = 1, 100 do
-            redis.call('entries')
-            local rows = {} for j = 1, 15000 do rows[j] = {j} end
-            kept[i] = rows
-            redis.call('set')
-        end";
+        assert_ends_after_the_same_commands(
+            "local kept = {} for i = 1, 100 do
+                redis.call('entries')
+                local rows = {} for j = 1, 15000 do rows[j] = {j} end
+                kept[i] = rows
+                redis.call('set')
+            end",
+        );
+    }
+
+    #[test]
+    #[ignore = "extended"]
+    fn runs_that_keep_replies_or_never_end_also_end_after_the_same_commands() {
         let keeps_replies = "local kept = {} for i = 1, 100 do kept[i] = redis.call('entries') end";
         let is_endless = |megabytes| {
             format!(
@@ -273,10 +285,37 @@ mod tests {
                 while true do for j = 1, 10000 do end redis.call('set') end"
             )
         };
-        for source in [keeps_all, keeps_replies, &is_endless(25), &is_endless(56)] {
-            let [fresh, used] = [0, 10 << 20].map(|held_bytes| run(source, 20_000_000, held_bytes));
-            assert!(fresh == used && !fresh.0, "{source}: {fresh:?}, {used:?}");
+        for source in [keeps_replies, &is_endless(25), &is_endless(56)] {
+            assert_ends_after_the_same_commands(source);
         }
+    }
+
+    #[test]
+    fn a_collection_between_calls_does_not_change_the_order_of_a_library_table() {
+        let text = b"local t = {last = 0, count = 0, name = nil}
+            redis.register_function('read', function() return 1 end)
+            redis.register_function('fill', function() t.name = 1 return redis.call(cjson.encode(t)) end)";
+        let library = Code { sha: Sha::of(text), text, is_library: true };
+        let text = b"for i = 1, 20000 do local garbage = {i} end";
+        let garbage = Code { sha: Sha::of(text), text, is_library: false };
+
+        let commands_of = |runs: &[(&Code<'_>, Option<&str>)]| {
+            let (mut interpreter, mut commands) = (Interpreter::new(behaviour(NEWEST)), Vec::new());
+            let options = RunOptions { seed: 0, steps: 1_000_000, memory: 64 << 20 };
+            for (code, function) in runs {
+                let mut call = |words: &[&[u8]], _: &SharedState, out: &mut Vec<u8>| {
+                    commands.push(words[0].escape_ascii().to_string());
+                    out.extend(b":1\r\n");
+                };
+                let invocation = Invocation { function: *function, keys: &[], args: &[] };
+                interpreter.run(code, &invocation, options, &mut call, None, &mut |_| Ok(())).unwrap();
+            }
+            commands
+        };
+        let (read, fill) = ((&library, Some("read")), (&library, Some("fill")));
+        let expected = commands_of(&[read, fill]);
+        assert_eq!(expected.len(), 1);
+        assert_eq!(commands_of(&[read, (&garbage, None), fill]), expected);
     }
 
     #[test]

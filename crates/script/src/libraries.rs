@@ -23,7 +23,7 @@ pub(super) fn tables(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua
     tables.set("bit", bit::table(lua)?)?;
     tables.set("cjson", cjson::table(lua, shared, memory)?)?;
     tables.set("cmsgpack", cmsgpack::table(lua, shared, memory)?)?;
-    tables.set("struct", structs::table(lua, shared)?)?;
+    tables.set("struct", structs::table(lua, shared, memory)?)?;
     Ok(tables)
 }
 

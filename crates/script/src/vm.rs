@@ -300,6 +300,9 @@ impl Vm {
     fn try_new(is_shared: bool, memory: usize, level: &'static Behaviour) -> mlua::Result<Self> {
         let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
+        if level.hashes_whole_strings {
+            super::fast_path::guard_hashes(&lua)?;
+        }
         let shared = Rc::new(SharedState::new(is_shared, level));
         shared.begin(0, LOAD_STEPS_MAX);
         args::prepare(&lua)?;
@@ -692,6 +695,51 @@ mod tests {
             Ok(())
         });
         (text, vm.shared.spent())
+    }
+
+    /// With Lua's own hash, these strings would share one chain. `pairs` shows it: such keys collide in a
+    /// table, whose order then does not depend on them.
+    #[test]
+    fn every_byte_of_a_long_string_is_hashed() {
+        let source = "local orders, count = {}, 0
+            for first = 1, 20 do
+                local t, order = {}, ''
+                for i = 1, 8 do t[(100 * first + i + 1000) .. ('x'):rep(996)] = i end
+                for _, i in pairs(t) do order = order .. i end
+                if not orders[order] then orders[order], count = true, count + 1 end
+            end
+            return count";
+        let orders = |level| result(&mut Vm::shared(behaviour(level)), source).0;
+        let number = |n| format!("{:?}", ScriptValue::Lua(&Value::Number(n)));
+        assert_eq!([orders(8), orders(9)], [number(1.0), number(20.0)]);
+    }
+
+    /// These bytes count towards `script-memory-max`, so they decide whether a script succeeds. A change of
+    /// the prelude, of Lua or of `mlua` that alters them needs a new cluster version.
+    #[test]
+    fn a_dedicated_interpreter_uses_the_same_memory_in_every_build() {
+        let known = [
+            ("return 1", 76_255),
+            ("local t = {} for i = 1, 1000 do t[i] = {i, tostring(i), function() return i end} end", 334_204),
+            ("return {redis.call('list', 1, 2), redis.call('echo', ('x'):rep(2000))}", 94_140),
+            (
+                "return {redis.pcall('-ERR no'), pcall(redis.call, '-ERR no'), pcall(cjson.decode, '{')}",
+                95_020,
+            ),
+            ("return cjson.encode(cjson.decode('{\"a\":[1,2,{\"b\":null}]}'))", 93_370),
+            (
+                "return {cmsgpack.unpack(cmsgpack.pack({1, 'a'})), struct.pack('>I2', 7), bit.tohex(9)}",
+                92_806,
+            ),
+            ("return {('a b'):gsub('%a', string.upper), ('%5.2f'):format(1), redis.sha1hex('')}", 92_503),
+            ("return coroutine.wrap(function() coroutine.yield(loadstring('return 1')()) end)()", 78_950),
+        ];
+        let measured = known.map(|(source, _)| {
+            let mut vm = Vm::dedicated(64 << 20, behaviour(9));
+            result(&mut vm, source);
+            (source, vm.used_bytes())
+        });
+        assert_eq!(measured, known);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use mlua::{Lua, MultiValue, Table, Value};
 
-use super::{number_arg, string_arg};
+use super::{number_arg, output::Output, string_arg};
 use crate::{args::function, budget::SharedState, errors::error_here};
 
 /// The maximum size of an integer, in bytes.
@@ -19,11 +19,11 @@ const PACKED_BYTES_MAX: usize = 512 << 20;
 /// The maximum number of values that one call returns.
 const VALUES_MAX: usize = 4000;
 
-/// The table `struct`.
-pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>) -> mlua::Result<Table> {
+/// The table `struct`, for an interpreter with a limit of `memory` bytes.
+pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     let state = shared.clone();
-    table.set("pack", function(lua, move |lua, args: MultiValue| pack(lua, &args, &state))?)?;
+    table.set("pack", function(lua, move |lua, args: MultiValue| pack(lua, &args, &state, memory))?)?;
     let state = shared.clone();
     table.set("unpack", function(lua, move |lua, args: MultiValue| unpack(lua, args, &state))?)?;
     table.set("size", function(lua, |lua, args: MultiValue| size(lua, &args))?)?;
@@ -129,14 +129,14 @@ impl<'a> Format<'a> {
     }
 }
 
-fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState) -> mlua::Result<mlua::String> {
+fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState, memory: usize) -> mlua::Result<mlua::String> {
     let text = string_arg(lua, args.front(), 1, "pack")?;
     let text = text.as_bytes();
     let mut format = Format::new(lua, &text, "pack");
-    let mut out = Vec::new();
+    let mut out = Output::new(memory);
     let mut n = 1;
     while let Some((item, padding)) = format.next(out.len())? {
-        out.resize(out.len() + padding, 0);
+        (0..padding).for_each(|_| out.push(0));
         let value = args.get(n).or((n == args.len()).then_some(&Value::Nil));
         n += usize::from(!matches!(item, Item::Padding));
         match item {
@@ -153,7 +153,7 @@ fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState) -> mlua::Result<mlua
                 out.extend(if format.little { x.to_le_bytes() } else { x.to_be_bytes() });
             }
             Item::Zero => {
-                out.extend_from_slice(&string_arg(lua, value, n, "pack")?.as_bytes());
+                out.extend(&*string_arg(lua, value, n, "pack")?.as_bytes());
                 out.push(0);
             }
             Item::Chars(len) => {
@@ -163,7 +163,7 @@ fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState) -> mlua::Result<mlua
                 let part = string.get(..len).ok_or_else(|| {
                     error_here(lua, &format!("bad argument #{} to 'pack' (string too short)", n + 1))
                 })?;
-                out.extend_from_slice(part);
+                out.extend(part);
             }
             Item::Padding => out.push(0),
         }
@@ -172,7 +172,7 @@ fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState) -> mlua::Result<mlua
         }
     }
     shared.charge(out.len() as u64 / 8)?;
-    lua.create_string(&out)
+    out.to_lua(lua)
 }
 
 /// Converts a number like a C cast, covering both the signed and the unsigned 64-bit range.
@@ -180,14 +180,14 @@ fn int_of(x: f64) -> i64 {
     if x >= 9_223_372_036_854_775_808.0 { x as u64 as i64 } else { x as i64 }
 }
 
-fn put_int(out: &mut Vec<u8>, n: i64, bytes: usize, little: bool) {
+fn put_int(out: &mut Output, n: i64, bytes: usize, little: bool) {
     let sign = if n < 0 { 0xff } else { 0 };
     let low = n.to_le_bytes();
     let byte = |i: usize| low.get(i).copied().unwrap_or(sign);
     if little {
-        out.extend((0..bytes).map(byte));
+        (0..bytes).for_each(|i| out.push(byte(i)));
     } else {
-        out.extend((0..bytes).rev().map(byte));
+        (0..bytes).rev().for_each(|i| out.push(byte(i)));
     }
 }
 
