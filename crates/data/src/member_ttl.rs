@@ -47,6 +47,18 @@ impl Value {
         }
     }
 
+    /// Whether this is a hash, a set or a sorted set in a compact encoding.
+    #[inline]
+    #[must_use]
+    pub fn is_compact(&self) -> bool {
+        match self {
+            Self::Hash(hash) => hash.as_hashed().is_none(),
+            Self::Set(set) => set.as_hashed().is_none(),
+            Self::SortedSet(set) => set.is_packed(),
+            _ => false,
+        }
+    }
+
     /// Whether the value contains `member`.
     pub fn has_member(&self, rules: &EncodingRules, member: &[u8]) -> bool {
         match self {

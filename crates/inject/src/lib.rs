@@ -270,6 +270,10 @@ bugs! {
     EstimateIgnored,
     /// A request is not charged for the changes that captures, regions and workspaces record.
     RecordedChangesUncharged,
+    /// The old values that an undo log keeps have no limit.
+    UndoLogUncharged,
+    /// A value that leaves its compact encoding is not charged for its growth.
+    ConversionUncharged,
     /// A transaction that exceeds a limit keeps the effects of its earlier commands.
     TransactionHalfApplied,
     /// An entry may use the free memory that the leader saw before it applied an earlier large write.

@@ -208,6 +208,8 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::RecordedChangesUncharged,
         Test::Rule(crate::request_limits::deleted_keys_add_up_while_their_changes_are_recorded),
     ),
+    (Bug::UndoLogUncharged, Test::Rule(crate::request_limits::an_undo_log_must_fit_into_the_host)),
+    (Bug::ConversionUncharged, Test::Rule(crate::request_limits::leaving_a_compact_encoding_is_charged)),
     (
         Bug::OutdatedMemoryStamp,
         Test::Rule(crate::request_limits::entries_in_flight_do_not_each_get_the_free_memory_of_the_host),

@@ -545,3 +545,57 @@ fn a_script_does_not_get_a_reply_whose_elements_do_not_fit_into_the_host() {
     let reply = sample(1_100_000);
     assert!(reply.starts_with("-ERR the reply is too large for a script"), "{reply}");
 }
+
+#[test]
+pub(crate) fn an_undo_log_must_fit_into_the_host() {
+    let mut pair = Pair::new(&[]);
+    let fields = Vec::from_iter((0..100).map(|n| format!("f{n} {}", "v".repeat(50)))).join(" ");
+    pair.run(&format!("HSET h {fields}"));
+    pair.run("EVAL for~i=1,1000~do~redis.call('COPY','h','h'..i)~end 0");
+    pair.run("EVAL for~i=1,10000~do~redis.call('SET',i,i)~end 0");
+    pair.run(&format!("\0directory.set config.request-memory-max {}", 2 * MB));
+
+    let to_each_hash = Vec::from_iter((1..=1000).map(|n| format!("HSET h{n} f1 x"))).join("; ");
+    let script = "EVAL for~i=1,1000~do~redis.call('HSET','h'..i,'f1','x')~end 0";
+    for writes in [&to_each_hash, script, "FLUSHDB"] {
+        // SETBIT has an estimate, so the transaction runs under an undo log.
+        let reply = pair.run(&format!("{writes}; SETBIT bit 7 1"));
+        assert!(reply.starts_with(&format!("{DISCARDED}OOM")), "{reply}");
+    }
+    assert_eq!(pair.run("HSTRLEN h1 f1"), "50");
+
+    // Writes to one value copy it once, and a transaction without an undo log copies nothing.
+    pair.run("EVAL for~i=1,1000~do~redis.call('HSET','h','f1',i)~end 0; SETBIT bit 7 1");
+    pair.run(&to_each_hash);
+    assert_eq!([pair.run("HSTRLEN h f1"), pair.run("HSTRLEN h1000 f1")], ["4", "1"]);
+}
+
+#[test]
+pub(crate) fn leaving_a_compact_encoding_is_charged() {
+    let long = "x".repeat(100);
+    let numbers = |form: fn(usize) -> String| Vec::from_iter((0..120).map(form)).join(" ");
+    for (create, convert) in [
+        (format!("SADD k {}", numbers(|n| n.to_string())), format!("redis.call('SADD','k'..i,'{long}')")),
+        (
+            format!("SADD k {}", numbers(|n| n.to_string())),
+            format!(
+                "redis.call('SADD','s',1,2,3,4,5,6,7,8,'{long}')~redis.call('SMOVE','s','k'..i,'{long}')"
+            ),
+        ),
+        (
+            format!("HSET k {}", numbers(|n| format!("{n} 1"))),
+            format!("redis.call('HSET','k'..i,1,'{long}')"),
+        ),
+        (
+            format!("ZADD k {}", numbers(|n| format!("1 {n}"))),
+            format!("redis.call('ZADD','k'..i,1,'{long}')"),
+        ),
+    ] {
+        let mut pair = Pair::new(&[]);
+        pair.run(&create);
+        pair.run("EVAL for~i=1,500~do~redis.call('COPY','k','k'..i)~end 0");
+        pair.run(&format!("\0directory.set config.request-memory-max {MB}"));
+        let reply = pair.run(&format!("EVAL for~i=1,500~do~{convert}~end 0"));
+        assert!(reply.starts_with("-OOM the script was ended"), "{convert}: {reply}");
+    }
+}

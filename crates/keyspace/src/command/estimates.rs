@@ -17,7 +17,6 @@ use super::{BeginSearch, Command, FindKeys, Flags, Group, KeySpec, Props, group_
 use crate::state::keyspace::Keyspace;
 use crate::state::requests::budget::Charge;
 pub(crate) use crate::state::requests::budget::{BYTES_PER_STEP, SORT_STEPS};
-use crate::state::snapshots::contents::COPIED_BYTES_MAX;
 
 /// The work of looking up one member or key.
 pub(crate) const LOOKUP_STEPS: u64 = 4;
@@ -258,7 +257,7 @@ pub(crate) fn copy(inputs: &Inputs<'_>) -> Charge {
     let size = value.map(Value::size).unwrap_or_default();
     // The builder of a document keeps all its parts until the end.
     let buffers = if matches!(value, Some(Value::Json(_))) { 3 } else { 1 };
-    let temporary = buffers * size.memory.min(COPIED_BYTES_MAX as u64);
+    let temporary = buffers * size.memory;
     Charge { steps: size.elements * SORT_STEPS + size.bytes / 4, stored: size.memory, temporary }
 }
 

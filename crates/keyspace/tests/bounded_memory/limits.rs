@@ -157,6 +157,28 @@ fn short_commands_do_not_store_many_times_maxmemory_in_one_entry() {
 }
 
 #[test]
+#[ignore = "extended"]
+fn a_packed_structure_stays_within_the_memory_of_its_script() {
+    let _alone = exclusive();
+    let mut node = Node::new();
+    node.run(&["\0directory.set config.script-memory-max 67108864"]);
+    let fill = "local~s,t=('x'):rep(1e6),{}~for~i=1,500~do~t[i]=s~end";
+    let grown = growth(&mut node, &format!("EVAL {fill}~pcall(struct.pack,('s'):rep(500),unpack(t)) 0"), 1);
+    assert!((64 * MB..256 * MB).contains(&grown), "{grown}");
+}
+
+/// A restart would allocate each copy, so `maxmemory` must see them before that.
+#[test]
+fn the_copy_of_a_large_value_takes_its_own_memory() {
+    let _alone = exclusive();
+    let mut node = Node::new();
+    node.run(&["SETRANGE a 40000000 x"]);
+    let before = used();
+    node.run(&["COPY a b"]);
+    assert!(used() > before + 39_000_000);
+}
+
+#[test]
 fn temporary_values_do_not_add_up_to_maxmemory() {
     let _alone = exclusive();
     let mut node = Node::new();

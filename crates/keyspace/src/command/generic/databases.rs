@@ -238,6 +238,9 @@ fn flush(ctx: &mut WriteCtx<'_>, databases: Range<usize>, reply: &mut Reply<'_>)
     ctx.keyspace.check_flush_in_region(databases.clone())?;
     let keys: u64 = databases.clone().map(|db| ctx.keyspace.databases[db].table.len() as u64).sum();
     ctx.check_room_for_flush(keys)?;
+    if !ctx.keyspace.charge_undo_of_flush(keys) {
+        return Err(CommandError::REQUEST_MEMORY);
+    }
     if drops_indexes {
         ctx.keyspace.flush_search_indexes(databases.clone(), slots.is_some());
     }

@@ -12,7 +12,7 @@ use super::context::ReadCtx;
 use crate::command::cost::{Inputs, total_len};
 use crate::command::estimates::{PATH_STEP_BYTES, compact_search_steps, may_search_compact};
 use crate::command::reply::Reply;
-use crate::command::{Command, CostKind, Flags, Nested};
+use crate::command::{Command, CostKind, Flags, Group, Nested};
 use crate::state::keyspace::Keyspace;
 use crate::state::requests::budget::{Charge, Exceeded};
 use crate::state::requests::request_limits::Limits;
@@ -48,6 +48,12 @@ fn add_estimate(mut charge: Charge, inputs: &Inputs<'_>, reply: &mut Reply<'_>) 
     charge.plus(estimate)
 }
 
+/// An internal command repeats a decision that is already made. So may ONCE, and the command that it wraps is
+/// charged itself.
+fn must_run(command: &Command) -> bool {
+    command.flags.contains(Flags::INTERNAL) || command.nested == Nested::Once
+}
+
 /// The totals before a command ran.
 #[derive(Clone, Copy)]
 pub(super) struct Before {
@@ -70,18 +76,38 @@ impl Keyspace {
         if may_search_compact(command) {
             charge.steps += compact_search_steps(&Inputs { keyspace: self, command, db, args });
         }
-        // An internal command repeats a decision that is already made. So may ONCE, and the command that it
-        // wraps is charged itself.
-        self.charge(charge, || command.flags.contains(Flags::INTERNAL) || command.nested == Nested::Once)?;
+        if self.can_undo() || self.write_set.is_some() {
+            self.charge_undo(command, db, args)?;
+        }
+        self.budget.changed_compact = None;
+
+        self.charge(charge, || must_run(command))?;
         if matches!(command.cost.kind, CostKind::Estimated(_)) {
             self.budget.note_built(charge.stored - command.cost.of_arguments(args).stored);
         }
         Ok(Before { estimated_steps: reply.scanned(), reply_bytes: reply.size() })
     }
 
-    /// Charges the work that a command has reported, and its reply.
+    /// Refuses a write if the host has no room for what the undo log would keep of its keys.
+    #[inline(never)]
+    fn charge_undo(&mut self, command: &Command, db: usize, args: &[&[u8]]) -> Result<(), Exceeded> {
+        let is_limited = command.is_write() && !must_run(command) && self.level().charges_commands;
+        if !(is_limited && self.must_charge_undo(args.len())) {
+            return Ok(());
+        }
+
+        let positions = command.key_positions(args).unwrap_or_default();
+        let words = args.len() / positions.len().max(1);
+        let may_edit = command.group != Group::Generic;
+        positions.iter().try_for_each(|at| self.charge_undo_of_key(db, args[*at], words, may_edit))
+    }
+
+    /// Charges the work that a command has reported, its reply, and a change of encoding.
     #[inline]
-    pub(super) fn charge_outcome(&mut self, before: Before, reply: &Reply<'_>) {
+    pub(super) fn charge_outcome(&mut self, before: Before, db: usize, args: &[&[u8]], reply: &Reply<'_>) {
+        if let Some(hash) = self.budget.changed_compact.take() {
+            self.charge_conversion(db, args, hash);
+        }
         self.budget.replace_steps(before.estimated_steps, reply.reported_steps(before.reply_bytes));
         if reply.work() > 0 {
             self.budget.note_temporary(reply.work() * PATH_STEP_BYTES);

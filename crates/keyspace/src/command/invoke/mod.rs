@@ -77,10 +77,11 @@ impl Keyspace {
         {
             return executed;
         }
-        match self.charge_command(command, call.db, call.args, reply) {
+        let (db, args) = (call.db, call.args);
+        match self.charge_command(command, db, args, reply) {
             Ok(before) => {
                 let executed = self.invoke_charged(command, call, reply);
-                self.charge_outcome(before, reply);
+                self.charge_outcome(before, db, args, reply);
                 executed
             }
             Err(limit) => {

@@ -137,6 +137,8 @@ struct Usage {
     measured: u64,
     /// The largest temporary memory of a command.
     temporary: u64,
+    /// The words of its writes under an undo log, or in a speculative execution.
+    written_words: u64,
 }
 
 /// See the module.
@@ -155,6 +157,8 @@ pub(crate) struct Budget {
     unchecked_bytes: u64,
     pub(crate) enforcement: Enforcement,
     exceeded: Option<Exceeded>,
+    /// The hash of the key whose compact value the running command has changed.
+    pub(crate) changed_compact: Option<u64>,
 }
 
 impl Default for Budget {
@@ -175,6 +179,7 @@ impl Budget {
             unchecked_bytes: limits.untracked_bytes,
             enforcement: Enforcement::Enforced,
             exceeded: None,
+            changed_compact: None,
         }
     }
 
@@ -203,6 +208,12 @@ impl Budget {
     #[inline]
     pub(crate) fn add_steps(&mut self, steps: u64) {
         self.request.steps += steps;
+    }
+
+    /// Counts the words of a write, and returns those of the request so far.
+    pub(super) fn count_written_words(&mut self, words: usize) -> u64 {
+        self.request.written_words += words as u64;
+        self.request.written_words
     }
 
     /// The bytes that the request has been charged beyond its arguments.

@@ -249,13 +249,14 @@ pub(crate) fn take_whole(mut bytes: &[u8], rules: &EncodingRules) -> Option<Valu
 
 impl Keyspace {
     /// An equal value that shares no memory with this one. Two live keys that share memory take less than
-    /// they do after a restart, and deleting one frees less than is counted. Beyond a limit for each entry,
-    /// the value stays shared, so that no entry exhausts the memory.
+    /// they do after a restart, and deleting one frees less than is counted. Where no request limit can
+    /// refuse the copy, the value stays shared beyond a limit for each entry, so that no entry exhausts the
+    /// memory.
     #[expect(clippy::disallowed_methods, reason = "both results have the same contents (R204)")]
     pub(crate) fn unshared(&mut self, value: Value) -> Value {
         let before = if self.copied.0 == self.index() { self.copied.1 } else { 0 };
         self.copied = (self.index(), before + value.memory_bytes());
-        if self.copied.1 > COPIED_BYTES_MAX {
+        if self.copied.1 > COPIED_BYTES_MAX && !self.level().charges_commands {
             return value;
         }
         let mut bytes = Vec::new();
@@ -264,8 +265,8 @@ impl Keyspace {
     }
 }
 
-/// The most bytes that [`Keyspace::unshared`] copies in one entry.
-pub(crate) const COPIED_BYTES_MAX: usize = 32 << 20;
+/// The most bytes that [`Keyspace::unshared`] copies in one entry, below cluster version 9.
+const COPIED_BYTES_MAX: usize = 32 << 20;
 
 fn is_whole(value: &Value) -> bool {
     match value.parts() {

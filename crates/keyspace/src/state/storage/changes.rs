@@ -14,6 +14,7 @@ use super::hll_cache::HllCache;
 use crate::state::keyspace::{Expiry, Keyspace, is_past};
 use crate::state::observers::events::NotifyFlags;
 use crate::state::regions::history::KeyId;
+use crate::state::requests::conversion_charges::may_convert;
 use crate::state::storage::key::Key;
 use crate::state::storage::table::{Location, Record};
 use crate::state::transactions::write_set::Change;
@@ -98,6 +99,9 @@ impl Keyspace {
             return None;
         }
         self.observers.save_old(db, hash, record, ChangeKind::InPlace);
+        if may_convert(&record.value) {
+            self.budget.changed_compact = Some(hash);
+        }
         self.trace(db, hash, key, || Change::Modify);
         self.note_written(db, key, false);
         let version = self.record_change(Effect::Modify, db, hash);

@@ -1,0 +1,104 @@
+//! Limits the memory of an undo log (R217).
+//!
+//! The log keeps the old record of each written key. The new value shares memory with it, but a write copies
+//! the parts that it changes. A value in a compact encoding is one part. That memory is free again when the
+//! request ends, so only the host limits it, and `maxmemory` does not.
+
+use std::collections::BTreeMap;
+
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
+
+use super::budget::Exceeded;
+use crate::state::keyspace::Keyspace;
+
+/// The first words of a request's writes are not estimated, so that a short request pays no lookups.
+const FREE_WORDS: u64 = 1024;
+/// The undo records of one key, including the spare capacity of their list.
+const KEY_BYTES: u64 = 256;
+/// What the first write to a large value copies.
+const FIRST_PART_BYTES: u64 = 16 << 10;
+/// What each word of a command copies in a value that it can change anywhere.
+const PART_BYTES_PER_WORD: u64 = 512;
+
+/// An estimate of the memory of an undo log. It depends only on the commands and the contents (R204).
+#[derive(Debug, Default)]
+pub(super) struct UndoCharges {
+    bytes: u64,
+    /// For each written key, by database and hash, how much of its old value is still shared.
+    shared_bytes: BTreeMap<(usize, u64), u64>,
+}
+
+impl UndoCharges {
+    fn add_write(&mut self, place: (usize, u64), old: Option<&Value>, words: u64) {
+        let shared_bytes = self.shared_bytes.entry(place).or_insert_with(|| {
+            let (copied, shared) = old.map_or((0, 0), split_at_first_write);
+            self.bytes += KEY_BYTES + copied;
+            shared
+        });
+        let copied = (words * PART_BYTES_PER_WORD).min(*shared_bytes);
+        *shared_bytes -= copied;
+        self.bytes += copied;
+    }
+}
+
+/// The bytes of a value that its first write copies, and those that further writes may copy.
+fn split_at_first_write(value: &Value) -> (u64, u64) {
+    let size = value.size_up_to(FIRST_PART_BYTES);
+    if value.is_compact() {
+        // Each element has a length of one or two bytes, and none of the overhead in `size.memory`.
+        return (size.bytes + 2 * size.elements, 0);
+    }
+    let copied = size.memory.min(FIRST_PART_BYTES);
+    match value {
+        // Most writes change only the ends of these. The undo log keeps only the changed ranges of a string.
+        Value::List(_) | Value::Stream(_) | Value::Queue(_) | Value::String(_) => (copied, 0),
+        _ => (copied, size.memory - copied),
+    }
+}
+
+impl Keyspace {
+    /// Counts the words of a write, and returns whether the request has used up its free ones. Call it under
+    /// an undo log, and in a speculative execution, which stands in for one that may have it.
+    pub(crate) fn must_charge_undo(&mut self, words: usize) -> bool {
+        let is_charged = self.budget.count_written_words(words) > FREE_WORDS;
+        if is_charged {
+            self.abort_speculation();
+        }
+        is_charged
+    }
+
+    /// Charges what the undo log would keep of a key. The command has `words` for each of its keys, and
+    /// `may_edit` says whether it can change a value in place.
+    pub(crate) fn charge_undo_of_key(
+        &mut self,
+        db: usize,
+        key: &[u8],
+        words: usize,
+        may_edit: bool,
+    ) -> Result<(), Exceeded> {
+        if let Some(undo) = &mut self.observers.undo {
+            let hash = self.settings.rules.hash(key);
+            let old = self.databases[db].table.get(hash, key).filter(|_| may_edit);
+            undo.charges.add_write((db, hash), old.map(|record| &record.value), words as u64);
+        }
+        if self.has_room_for_undo() {
+            return Ok(());
+        }
+        self.budget.set_exceeded(Exceeded::Memory);
+        Err(Exceeded::Memory)
+    }
+
+    /// Charges the undo records of a flush. Returns whether the host has room for them.
+    pub(crate) fn charge_undo_of_flush(&mut self, keys: u64) -> bool {
+        if let Some(undo) = &mut self.observers.undo {
+            undo.charges.bytes += keys * KEY_BYTES;
+        }
+        self.has_room_for_undo()
+    }
+
+    fn has_room_for_undo(&self) -> bool {
+        let bytes = self.observers.undo.as_ref().map_or(0, |undo| undo.charges.bytes);
+        self.budget.host_has_room(bytes) || is_injected(Bug::UndoLogUncharged)
+    }
+}
