@@ -566,8 +566,14 @@ pub(crate) fn an_undo_log_must_fit_into_the_host() {
 
     // Writes to one value copy it once, and a transaction without an undo log copies nothing.
     pair.run("EVAL for~i=1,1000~do~redis.call('HSET','h','f1',i)~end 0; SETBIT bit 7 1");
-    pair.run(&to_each_hash);
-    assert_eq!([pair.run("HSTRLEN h f1"), pair.run("HSTRLEN h1000 f1")], ["4", "1"]);
+    pair.run(&Vec::from_iter((1..=10000).map(|n| format!("DEL {n}"))).join("; "));
+    assert_eq!([pair.run("HSTRLEN h f1"), pair.run("EXISTS 10000")], ["4", "0"]);
+
+    pair.run("\0directory.set config.request-memory-max 0");
+    pair.run("EVAL for~i=1,8000~do~redis.call('RPUSH','list',('x'):rep(1000))~end 0");
+    pair.run(&format!("\0directory.set config.request-memory-max {}", 2 * MB));
+    let reply = pair.run("EVAL for~i=1,999~do~redis.call('LSET','list',8*i,1)~end 0; SETBIT bit 7 1");
+    assert!(reply.starts_with(&format!("{DISCARDED}OOM")), "{reply}");
 }
 
 #[test]
@@ -598,4 +604,11 @@ pub(crate) fn leaving_a_compact_encoding_is_charged() {
         let reply = pair.run(&format!("EVAL for~i=1,500~do~{convert}~end 0"));
         assert!(reply.starts_with("-OOM the script was ended"), "{convert}: {reply}");
     }
+
+    let mut pair = Pair::new(&[]);
+    pair.run(&format!("ZADD k {}", numbers(|n| format!("1 {n}"))));
+    pair.run("EVAL for~i=1,200~do~redis.call('COPY','k','k'..i)~end 0");
+    pair.run(&format!("\0directory.set config.request-memory-max {MB}"));
+    let reply = pair.run(&Vec::from_iter((1..=200).map(|n| format!("ZADD k{n} 1 {long}"))).join("; "));
+    assert!(reply.starts_with(&format!("{DISCARDED}OOM")), "{reply}");
 }

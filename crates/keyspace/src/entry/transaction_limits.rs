@@ -7,6 +7,7 @@
 //! | any other | under an undo log; its replies are taken back with its changes |
 
 use quorate_data::level::{NEWEST, behaviour};
+use quorate_data::size::SORTED_MEMBER_BYTES;
 use quorate_inject::{Bug, is_injected};
 
 use super::apply::{Host, NoHost, Replies};
@@ -27,6 +28,8 @@ pub(super) struct Forecast {
     arguments: Charge,
     /// The words that may be searched in a compact encoding.
     searched_words: u64,
+    /// The commands that may convert a value from its compact encoding.
+    conversions: u64,
     /// The commands whose work grows with their key.
     scans: usize,
     /// A command may need any amount of work or memory.
@@ -39,6 +42,7 @@ impl Forecast {
         self.arguments.steps += charge.steps;
         if may_search_compact(command) {
             self.searched_words += args.len() as u64;
+            self.conversions += u64::from(command.is_write());
         }
         self.arguments.stored += charge.stored;
         match command.cost.kind {
@@ -99,6 +103,9 @@ impl Keyspace {
         let members_max =
             rules.hash_entries_max.max(rules.set_entries_max).max(rules.zset_entries_max) as u64;
         let steps = forecast.arguments.steps + forecast.searched_words * members_max;
+        let converted_max = members_max.max(rules.set_ints_max as u64).saturating_mul(SORTED_MEMBER_BYTES);
+        // The parameters allow a compact encoding of any size.
+        let stored = stored + forecast.conversions.saturating_mul(converted_max).min(1 << 56);
         // In a region, the effects of a short command can be as large as its key.
         !forecast.is_unbounded
             // The leader of a remote key applies the limits of its own host.

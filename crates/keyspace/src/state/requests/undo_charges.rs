@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_data::size::JOB_BYTES;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
@@ -18,8 +19,10 @@ const FREE_WORDS: u64 = 1024;
 const KEY_BYTES: u64 = 256;
 /// What the first write to a large value copies.
 const FIRST_PART_BYTES: u64 = 16 << 10;
-/// What each word of a command copies in a value that it can change anywhere.
+/// What each word of a command copies in a large value.
 const PART_BYTES_PER_WORD: u64 = 512;
+/// What one write copies at least in a list or a stream, whose elements are packed into nodes.
+const NODE_BYTES: u64 = 4 << 10;
 
 /// An estimate of the memory of an undo log. It depends only on the commands and the contents (R204).
 #[derive(Debug, Default)]
@@ -36,7 +39,8 @@ impl UndoCharges {
             self.bytes += KEY_BYTES + copied;
             shared
         });
-        let copied = (words * PART_BYTES_PER_WORD).min(*shared_bytes);
+        let least = if matches!(old, Some(Value::List(_) | Value::Stream(_))) { NODE_BYTES } else { 0 };
+        let copied = (words * PART_BYTES_PER_WORD).max(least).min(*shared_bytes);
         *shared_bytes -= copied;
         self.bytes += copied;
     }
@@ -51,8 +55,11 @@ fn split_at_first_write(value: &Value) -> (u64, u64) {
     }
     let copied = size.memory.min(FIRST_PART_BYTES);
     match value {
-        // Most writes change only the ends of these. The undo log keeps only the changed ranges of a string.
-        Value::List(_) | Value::Stream(_) | Value::Queue(_) | Value::String(_) => (copied, 0),
+        // The undo log keeps only the changed ranges of a string.
+        Value::String(_) => (copied, 0),
+        // The whole size of these would take linear time.
+        Value::Stream(stream) => (copied, (stream.node_count() as u64).saturating_sub(1) * NODE_BYTES),
+        Value::Queue(queue) => (copied, queue.len() as u64 * JOB_BYTES),
         _ => (copied, size.memory - copied),
     }
 }
