@@ -57,12 +57,15 @@ def test_a_node_exits_when_its_disk_is_detached(make_cluster, tmp_path, leaves_m
     assert node.call("GET", "k") == b"v"
 
 
-def test_a_single_node_writes_its_deleted_directory_again(make_cluster):
+@pytest.mark.parametrize("is_created_again", [False, True])
+def test_a_single_node_writes_its_deleted_directory_again(make_cluster, is_created_again):
     (node,) = make_cluster().start(1).nodes
     node.call("SET", "k", "v")
     secret = (node.folder / "cluster-secret").read_bytes()
     node.stop()
     shutil.rmtree(node.folder)
+    if is_created_again:
+        node.folder.mkdir()
     node.cont()
     eventually(lambda: ".log is missing or does not match its checksums; a new snapshot" in node.log(), "the log is replaced")
 
@@ -82,6 +85,15 @@ def test_a_deleted_lock_file_admits_no_second_process(make_cluster):
     node.cont()
     eventually((node.folder / "LOCK").exists, "the node creates the file again, for earlier releases")
     assert node.call("SET", "k", "v") == "OK"
+
+
+def test_a_second_process_leaves_the_markers_of_the_running_node(make_cluster):
+    (node,) = make_cluster().start(1).nodes
+    (node.folder / "leave").touch()
+    line = [binary(), "server", "--data-dir", node.folder, "--listen", f"127.0.0.2:{node.port}"]
+    second = subprocess.run(line, check=False, capture_output=True, text=True, timeout=PATIENCE)
+    assert second.returncode != 0 and "is in use by process" in second.stderr
+    (node.folder / "leave").unlink()
 
 
 def test_a_node_exits_when_another_process_has_replaced_its_identity(make_cluster, tmp_path):

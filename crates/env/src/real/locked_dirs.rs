@@ -37,7 +37,7 @@ struct LockedDir {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Found {
     Locked,
-    /// The directory was deleted, and nothing has taken its place.
+    /// The directory was deleted, and at most an empty one on the same file system has taken its place.
     Deleted,
 }
 
@@ -120,6 +120,11 @@ impl LockedDirs {
                 Ok(Found::Locked)
             }
             (Err(Errno::NOENT), Ok(open)) if open.st_nlink == 0 => Ok(Found::Deleted),
+            (Ok(found), Ok(open))
+                if open.st_nlink == 0 && found.st_dev == open.st_dev && is_empty(&dir.path) =>
+            {
+                Ok(Found::Deleted)
+            }
             (Ok(_), Ok(_)) | (Err(Errno::NOENT | Errno::NOTDIR), _) => {
                 let error = io::Error::other(DirectoryReplaced(dir.path.clone()));
                 self.stop(&error);
@@ -128,6 +133,10 @@ impl LockedDirs {
             (Err(errno), _) | (_, Err(errno)) => Err(with_context("stat", &dir.path, errno)),
         }
     }
+}
+
+fn is_empty(dir: &Path) -> bool {
+    std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none())
 }
 
 fn lock_directory(path: &Path) -> io::Result<OwnedFd> {

@@ -23,6 +23,7 @@ use std::time::Duration;
 use anyhow::Context;
 use quorate_backup::recover::{LEFT, REMOVED_NEW};
 use quorate_cluster::{BootstrapMode, Cluster, Removed, StartArgs, Superseded};
+use quorate_env::real::RealDisk;
 use quorate_env::{Disk, sleep};
 use quorate_replica::dropped;
 use quorate_replica::{Admin, Outcome, Secret};
@@ -72,6 +73,13 @@ impl Lifecycle {
     /// Prepares the data directory, and adjusts the start arguments to its contents.
     pub(crate) fn prepare(&self, mut start: StartArgs) -> anyhow::Result<StartArgs> {
         let dir = &self.data_dir;
+        // The markers may be those of a running node or of a recovery. The start takes the lock again.
+        let has_marker = [LEAVE, REMOVED_NEW].iter().any(|name| dir.join(name).exists());
+        let lock_holder = has_marker.then(RealDisk::new).transpose()?;
+        if let Some(disk) = &lock_holder {
+            disk.lock(dir)?;
+        }
+
         // A request applies to the process that was running when it was made.
         unless_missing(fs::remove_file(dir.join(LEAVE)))
             .with_context(|| format!("cannot remove {}", dir.join(LEAVE).display()))?;
