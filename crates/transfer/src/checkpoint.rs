@@ -3,20 +3,23 @@
 //!
 //! That transaction watches the key. After a lost reply, the importer reads the key to learn whether the
 //! transaction committed, and a delayed duplicate has no effect. Another importer takes over by writing its
-//! own run ID to the key.
+//! own run ID to the key. Other changes watch the key too, so that a stalled node cannot apply them later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use anyhow::{Context, bail, ensure};
+use quorate_client::Client;
 use quorate_resp::Value;
 use serde::{Deserialize, Serialize};
 
-use crate::connection::{Commands, Connection};
+use crate::connection::{Commands, Connection, check_reply, check_transient};
 
 /// A hash in database 0, with the fields `run` and `state`.
 pub(crate) const KEY: &[u8] = quorate_keyspace::IMPORT_KEY;
+/// After this many aborted attempts, a takeover first stops the running importer.
+const WATCHED_TAKEOVERS: u64 = 20;
 
 #[derive(Debug, thiserror::Error)]
 #[error("another `quorate import` has taken over")]
@@ -94,31 +97,35 @@ impl Checkpoint {
         anew: bool,
         merges: bool,
     ) -> anyhow::Result<Self> {
-        let unfinished = Self::load(&mut conn)?.filter(|old| !old.is_untouched);
-        if let Some(old) = &unfinished {
-            let is_same_kind = old.is_live == is_live;
-            let or_anew = if is_same_kind { "restart it with --anew, or " } else { "" };
-            ensure!(
-                is_same_kind && (old.source == source || anew),
-                "the import of {} is not finished. Resume it, or {or_anew}end it with --finish",
-                old.source
-            );
-        } else if !merges {
-            let own = conn.call(0, &[b"EXISTS", KEY])?.as_int().unwrap_or(0).cast_unsigned();
-            let keys = conn.databases()?.values().sum::<u64>().saturating_sub(own);
-            let way = if is_live {
-                "An import from a running server needs an empty one"
-            } else {
-                "Use --merge to import into it anyway"
-            };
-            ensure!(keys == 0, "the cluster has {keys} keys, and nothing was written. {way}");
-        }
+        let check = |conn: &mut Connection| {
+            let unfinished = Self::load(conn)?.filter(|old| !old.is_untouched);
+            if let Some(old) = &unfinished {
+                let is_same_kind = old.is_live == is_live;
+                let or_anew = if is_same_kind { "restart it with --anew, or " } else { "" };
+                ensure!(
+                    is_same_kind && (old.source == source || anew),
+                    "the import of {} is not finished. Resume it, or {or_anew}end it with --finish",
+                    old.source
+                );
+            } else if !merges {
+                check_empty(conn, is_live)?;
+            }
+            Ok(unfinished.is_some())
+        };
+        let resumes = check(&mut conn)?;
 
         let mut checkpoint = Self::take_over(conn)?;
-        // Clients may use the cluster by now, and a full sync would delete their writes.
-        if unfinished.is_some() && checkpoint.written.is_none() {
+        // Another importer may have run since the check. Clients may use the cluster by now, and a full sync
+        // would delete their writes.
+        if resumes && checkpoint.written.is_none() {
             checkpoint.end()?;
             bail!("another `quorate import` has just finished the import, and nothing was written");
+        }
+        if let Err(error) = check(&mut checkpoint.conn) {
+            if checkpoint.written.is_none() {
+                checkpoint.end()?;
+            }
+            return Err(error);
         }
 
         if anew || checkpoint.state.source != source {
@@ -134,7 +141,24 @@ impl Checkpoint {
     pub(crate) fn take_over(mut conn: Connection) -> anyhow::Result<Self> {
         let run = format!("{:016x}{:x}", fastrand::u64(..), std::process::id());
         let delete = conn.delete_command()?;
-        conn.call(0, &[b"HSET", KEY, b"run", run.as_bytes()])?;
+        conn.with_retries(|client| {
+            for attempt in 1_u64.. {
+                watch(client)?;
+                let reply = transact(client, &[b"HSET", KEY, b"run", run.as_bytes()])?;
+                if !reply.is_null() {
+                    return check_exec(&reply);
+                }
+
+                // The commits of a busy importer could abort every attempt. FXX cannot create the key. If the
+                // command is refused, the attempts simply go on.
+                if attempt >= WATCHED_TAKEOVERS {
+                    let stop: &[&[u8]] = &[b"HSETEX", KEY, b"FXX", b"FIELDS", b"1", b"run", run.as_bytes()];
+                    check_transient(&client.call(stop)?)?;
+                }
+            }
+            bail!("the key quorate:import keeps changing")
+        })?;
+
         let written = conn.call(0, &[b"HGET", KEY, b"state"])?.as_bytes().map(<[u8]>::to_vec);
         let mut state: State = written.as_deref().map(parse).transpose()?.unwrap_or_default();
         state.has_lost_replies |= std::mem::take(&mut state.awaits_replies);
@@ -200,10 +224,83 @@ impl Checkpoint {
         done.map_err(|error| if error.is::<TakenOver>() { error } else { anyhow::anyhow!("{error:#}") })
     }
 
-    pub(crate) fn end(&mut self) -> anyhow::Result<()> {
-        check_owner(&mut self.conn, &self.run)?;
-        self.conn.call(0, &[self.delete, KEY]).map(drop)
+    /// Executes an idempotent command that the cluster may refuse, such as a change of a user or an index.
+    /// Returns an error reply as a value.
+    pub(crate) fn execute(&mut self, db: u64, args: &[&[u8]]) -> anyhow::Result<Value> {
+        let reply = self.conn.with_retries(|client| {
+            check_run(&watch(client)?, &self.run)?;
+            Commands::in_db(db).send(client)?;
+            let reply = match transact(client, args)? {
+                Value::Array(mut replies) => replies.pop().context("no reply")?,
+                // The transaction was refused. An active-active region, for example, cannot forward it to the
+                // primary region. The command then runs alone, or gives its own error.
+                Value::Error(_) => client.call(args)?,
+                _ => bail!(io::Error::other("the key quorate:import has changed")),
+            };
+            check_transient(&reply)?;
+            Ok(reply)
+        })?;
+
+        // This aborts an earlier attempt that a stalled node still holds.
+        self.save()?;
+        Ok(reply)
     }
+
+    /// Deletes the checkpoint, if this run still owns it.
+    pub(crate) fn end(&mut self) -> anyhow::Result<()> {
+        let mut was_sent = false;
+        self.conn.with_retries(|client| {
+            let owner = watch(client)?;
+            if was_sent && owner.is_null() {
+                return check_reply(&client.call(&["UNWATCH"])?);
+            }
+            check_run(&owner, &self.run)?;
+
+            was_sent = true;
+            let reply = transact(client, &[self.delete, KEY])?;
+            ensure!(!reply.is_null(), io::Error::other("the key quorate:import has changed"));
+            check_exec(&reply)
+        })
+    }
+}
+
+/// Selects database 0 and watches the checkpoint. Returns the run ID in it.
+fn watch(client: &mut Client) -> anyhow::Result<Value> {
+    let mut commands = Commands::in_db(0);
+    commands.push(&[b"WATCH", KEY]);
+    commands.push(&[b"HGET", KEY, b"run"]);
+    commands.send(client)?.pop().context("no reply")
+}
+
+/// Sends one command as a transaction, and returns the reply to EXEC. That may be a permanent error.
+fn transact(client: &mut Client, args: &[&[u8]]) -> anyhow::Result<Value> {
+    // Not pipelined: if MULTI were refused, the command would be executed.
+    check_reply(&client.call(&["MULTI"])?)?;
+    let mut commands = Commands::default();
+    commands.push(args);
+    commands.push(&[b"EXEC"]);
+    let mut replies = client.exchange(&[&commands.bytes], commands.count)?;
+    replies.iter().try_for_each(check_transient)?;
+    replies.pop().context("no reply")
+}
+
+/// Fails if a transaction was refused, or if one of its commands has failed.
+fn check_exec(reply: &Value) -> anyhow::Result<()> {
+    check_reply(reply)?;
+    reply.as_array().unwrap_or_default().iter().try_for_each(check_reply)
+}
+
+/// Fails if the cluster has any key but the checkpoint.
+fn check_empty(conn: &mut Connection, is_live: bool) -> anyhow::Result<()> {
+    let own = conn.call(0, &[b"EXISTS", KEY])?.as_int().unwrap_or(0).cast_unsigned();
+    let keys = conn.databases()?.values().sum::<u64>().saturating_sub(own);
+    let way = if is_live {
+        "An import from a running server needs an empty one"
+    } else {
+        "Use --merge to import into it anyway"
+    };
+    ensure!(keys == 0, "the cluster has {keys} keys, and nothing was written. {way}");
+    Ok(())
 }
 
 fn parse(bytes: &[u8]) -> anyhow::Result<State> {

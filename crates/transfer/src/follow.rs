@@ -196,7 +196,7 @@ impl Follower<'_> {
                 }
                 Item::Key(_) => bail!(RESHARDING_ERROR),
                 Item::Function(source) if command.functions => {
-                    load_function(&mut locked(checkpoint).conn, &source)?
+                    load_function(&mut locked(checkpoint), &source)?
                 }
                 Item::Function(_) => translator.left_out.functions(),
                 Item::Unsupported(kind, _) if kind == indexes::METADATA => has_indexes = true,
@@ -214,10 +214,9 @@ impl Follower<'_> {
             meter.began.elapsed().as_secs_f64()
         ));
         if self.replicates_indexes {
-            let mut target = locked(checkpoint).conn.duplicate();
             indexes::copy(
                 &mut Connection::open(addr, &source.login)?,
-                &mut target,
+                &mut locked(checkpoint),
                 has_indexes,
                 translator.left_out,
             )?;
@@ -237,7 +236,7 @@ impl Follower<'_> {
         }
         self.commit(&first, None)?;
         if self.replicates_indexes && only_slot.is_none() && only_db.is_none_or(|db| db == 0) {
-            indexes::drop_all(&mut conn, self.shared.translator.left_out)?;
+            indexes::drop_all(&mut locked(&self.shared.checkpoint), self.shared.translator.left_out)?;
         }
         let delete = locked(&self.shared.checkpoint).delete;
         let is_meant = |key: &&Vec<u8>| {
@@ -352,6 +351,11 @@ impl Destination for Pending<'_> {
     fn query(&mut self, args: &[&[u8]]) -> anyhow::Result<Value> {
         self.flush()?;
         self.conn.call_raw(self.db, args)
+    }
+
+    fn change_index(&mut self, args: &[&[u8]]) -> anyhow::Result<Value> {
+        self.flush()?;
+        locked(&self.follower.shared.checkpoint).execute(self.db, args)
     }
 }
 

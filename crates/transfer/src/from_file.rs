@@ -59,7 +59,7 @@ pub(crate) fn run(command: &Import, path: &str, mut target: Connection) -> anyho
     source.load(&mut checkpoint).context(
         "the import is incomplete: run the same command to resume it, or use --finish to abandon it",
     )?;
-    source.indexes.create(&mut checkpoint.conn, &left_out)?;
+    source.indexes.create(&mut checkpoint, &left_out)?;
     source.verify(&mut checkpoint.conn, &left_out)?;
     announcement::advice(SourceKind::Unknown, &mut checkpoint.conn)?.iter().for_each(print_line);
     left_out.report();
@@ -215,9 +215,7 @@ impl<'a> Source<'a> {
                         .add(1);
                     if (1..=now_ms).contains(&key.expire_at_ms) { expired += 1 } else { loader.add(&key)? }
                 }
-                Item::Function(source) if self.command.functions => {
-                    load_function(&mut checkpoint.conn, &source)?
-                }
+                Item::Function(source) if self.command.functions => load_function(checkpoint, &source)?,
                 _ => {}
             }
             Ok(())

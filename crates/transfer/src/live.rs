@@ -394,7 +394,7 @@ impl Monitor<'_> {
         }
         for code in libraries(&reply) {
             match self.shared.command.functions {
-                true => load_function(&mut self.target, code)?,
+                true => load_function(&mut locked(&self.shared.checkpoint), code)?,
                 false => self.shared.translator.left_out.functions(),
             }
         }

@@ -234,6 +234,7 @@ impl Loader {
     }
 }
 
-pub(crate) fn load_function(conn: &mut Connection, source: &[u8]) -> anyhow::Result<()> {
-    conn.call(0, &[b"FUNCTION", b"LOAD", b"REPLACE", source]).map(drop).with_context(|| library_name(source))
+pub(crate) fn load_function(checkpoint: &mut Checkpoint, source: &[u8]) -> anyhow::Result<()> {
+    let reply = checkpoint.execute(0, &[b"FUNCTION", b"LOAD", b"REPLACE", source])?;
+    check_reply(&reply).with_context(|| library_name(source))
 }

@@ -6,7 +6,7 @@ use anyhow::Context;
 use quorate_resp::Value;
 
 use crate::checkpoint::Checkpoint;
-use crate::connection::Connection;
+use crate::connection::{Connection, check_reply};
 use crate::progress::print_line;
 use crate::translate::is_module_command;
 
@@ -27,19 +27,14 @@ pub(crate) fn import(source: &mut Connection, checkpoint: &mut Checkpoint) -> an
     }
     let names: BTreeSet<_> =
         users.iter().map(|(name, _)| String::from_utf8_lossy(name).into_owned()).collect();
-    for gone in checkpoint
-        .state
-        .users
-        .difference(&names)
-        .filter(|name| *name != "default" && me.as_str() != Some(name))
-    {
-        checkpoint.conn.call(0, &[b"ACL", b"DELUSER", gone.as_bytes()])?;
+    let imported = checkpoint.state.users.clone();
+    for gone in imported.difference(&names).filter(|name| *name != "default" && me.as_str() != Some(name)) {
+        check_reply(&checkpoint.execute(0, &[b"ACL", b"DELUSER", gone.as_bytes()])?)?;
         print_line(format!("deleted user {}, which no longer exists on the source", gone.escape_debug()));
     }
     checkpoint.state.users = names;
     checkpoint.save()?;
-    let (target, categories) =
-        (&mut checkpoint.conn.duplicate(), checkpoint.conn.call(0, &[b"ACL", b"CAT"])?);
+    let categories = checkpoint.conn.call(0, &[b"ACL", b"CAT"])?;
     for (name, rules) in users {
         let mut line: Vec<&[u8]> = vec![b"ACL", b"SETUSER", name, b"reset"];
         // Valkey lists `alldbs` for a user with access to all databases, which every user has in Quorate.
@@ -53,7 +48,8 @@ pub(crate) fn import(source: &mut Connection, checkpoint: &mut Checkpoint) -> an
                 false => line.push(rule),
             }
         }
-        target.call(0, &line).with_context(|| format!("cannot create user {}", name.escape_ascii()))?;
+        check_reply(&checkpoint.execute(0, &line)?)
+            .with_context(|| format!("cannot create user {}", name.escape_ascii()))?;
     }
     Ok(())
 }

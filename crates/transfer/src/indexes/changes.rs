@@ -1,5 +1,5 @@
-//! Executes the commands that change the definitions of indexes. Each is idempotent, because it runs outside
-//! the checkpoint's transaction, and because FT.INFO is read later than the snapshot of a full sync.
+//! Executes the commands that change the definitions of indexes. Each is idempotent, because it is repeated
+//! after a lost reply, and because FT.INFO is read later than the snapshot of a full sync.
 
 use quorate_data::index_definition::Definition;
 use quorate_resp::Value;

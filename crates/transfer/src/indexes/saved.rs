@@ -6,7 +6,7 @@ use quorate_resp::{Decoder, Limits, parse_integer};
 
 use super::changes::report;
 use super::slices;
-use crate::connection::Connection;
+use crate::checkpoint::Checkpoint;
 use crate::progress::{LeftOut, print_line};
 
 /// The command that creates an index or an alias.
@@ -42,11 +42,11 @@ impl Saved {
 
     /// Creates the indexes and aliases. Those that the cluster already has are reported, and stay as they
     /// are.
-    pub(crate) fn create(&self, target: &mut Connection, left_out: &LeftOut) -> anyhow::Result<()> {
+    pub(crate) fn create(&self, target: &mut Checkpoint, left_out: &LeftOut) -> anyhow::Result<()> {
         for Creation { db, what, line } in &self.0 {
-            if !target.has_database(*db)? {
+            if !target.conn.has_database(*db)? {
                 report(left_out, what, &line[1], &format!("the cluster has no database {db}"));
-            } else if let Some(error) = target.call_raw(*db, &slices(line))?.as_error() {
+            } else if let Some(error) = target.execute(*db, &slices(line))?.as_error() {
                 report(left_out, what, &line[1], error);
             }
         }

@@ -7,6 +7,7 @@ use quorate_resp::Value;
 use super::changes::{Change, HAS_SYNONYMS, Indexes, report};
 use super::info::create_arguments;
 use super::{METADATA, slices};
+use crate::checkpoint::Checkpoint;
 use crate::connection::Connection;
 use crate::progress::{LeftOut, print_line, quote_key};
 
@@ -16,7 +17,7 @@ const LIST: &[&[u8]] = &[b"FT._LIST"];
 /// some.
 pub(crate) fn copy(
     source: &mut Connection,
-    target: &mut Connection,
+    target: &mut Checkpoint,
     has_metadata: bool,
     left_out: &LeftOut,
 ) -> anyhow::Result<()> {
@@ -24,7 +25,7 @@ pub(crate) fn copy(
     if let Some(error) = listed.as_error().filter(|_| has_metadata) {
         left_out.record(&format!("{METADATA}, because FT._LIST has failed: {error}"), None);
     }
-    let mut indexes = Indexes { call: &mut |args| target.call_raw(0, args), left_out };
+    let mut indexes = Indexes { call: &mut |args| target.execute(0, args), left_out };
     let (all, mut unknown) = (names(&listed), BTreeSet::from(["PHONETIC", "SKIPINITIALSCAN", "TEMPORARY"]));
     for name in &all {
         let (synonyms, aliases) =
@@ -50,9 +51,9 @@ pub(crate) fn copy(
 }
 
 /// Drops the indexes of the cluster, as a flush does.
-pub(crate) fn drop_all(target: &mut Connection, left_out: &LeftOut) -> anyhow::Result<()> {
-    let listed = target.call_raw(0, LIST)?;
-    let mut indexes = Indexes { call: &mut |args| target.call_raw(0, args), left_out };
+pub(crate) fn drop_all(target: &mut Checkpoint, left_out: &LeftOut) -> anyhow::Result<()> {
+    let listed = target.conn.call_raw(0, LIST)?;
+    let mut indexes = Indexes { call: &mut |args| target.execute(0, args), left_out };
     names(&listed).into_iter().try_for_each(|name| indexes.apply(Change::Drop, &[name]))
 }
 

@@ -52,8 +52,13 @@ pub(super) trait Destination {
     /// Executes a write, now or later. If it fails, the destination calls [`Translator::failed`].
     fn push(&mut self, args: &[&[u8]]) -> anyhow::Result<()>;
 
-    /// Executes an idempotent command after all writes so far. In the cluster this costs a commit.
+    /// Executes a read after all writes so far. In the cluster this costs a commit.
     fn query(&mut self, args: &[&[u8]]) -> anyhow::Result<Value>;
+
+    /// Executes an idempotent change of an index or alias after all writes so far.
+    fn change_index(&mut self, args: &[&[u8]]) -> anyhow::Result<Value> {
+        self.query(args)
+    }
 
     /// Counts a write that is not executed, because its key will be copied again.
     fn omit_write(&mut self) {}
@@ -81,7 +86,7 @@ impl Translator<'_> {
     pub(super) fn translate(&self, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
         let name = args[0][..args[0].len().min(64)].to_ascii_lowercase();
         if let Some(change) = Change::named(&name) {
-            return Indexes { call: &mut |args| to.query(args), left_out: self.left_out }
+            return Indexes { call: &mut |args| to.change_index(args), left_out: self.left_out }
                 .apply(change, &args[1..]);
         }
         if is_module_command(&name) {

@@ -1,0 +1,139 @@
+"""A request of an importer that a stalled node delivers after another importer has run."""
+
+import contextlib
+import socket
+import threading
+
+import pytest
+from support.resp_client import encode
+from support.transfer import LIBRARY, addr, quorate
+from test_import_indexes import METADATA, SearchPrimary, attribute, info, listing
+from test_import_inputs import beside  # noqa: F401
+from test_import_modules import rdb
+
+# ruff: noqa: F811
+pytestmark = [pytest.mark.slow_elections, pytest.mark.extended]
+TAKEOVER = b"*4\r\n$4\r\nHSET\r\n$14\r\nquorate:import\r\n"
+END = encode("DEL", "quorate:import") + encode("EXEC")
+
+
+@pytest.fixture(params=["shared", "separate"])
+def node(make_cluster, request):
+    return make_cluster(["shards=4", f"shard-logs={request.param}"]).start(1).nodes[0]
+
+
+class Stall:
+    """A relay to a node. It holds back the first request that contains `marker`."""
+
+    def __init__(self, node, marker):
+        self.node, self.marker = node, marker
+        self.held, self.released, self.answered = threading.Event(), threading.Event(), threading.Event()
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.address = self.listener.getsockname()
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def close(self):
+        self.listener.shutdown(socket.SHUT_RDWR)
+        self.listener.close()
+
+    def accept(self):
+        with contextlib.suppress(OSError):
+            while True:
+                client, upstream = self.listener.accept()[0], socket.create_connection(self.node.address)
+                threading.Thread(target=self.requests, args=[client, upstream], daemon=True).start()
+                threading.Thread(target=self.replies, args=[upstream, client], daemon=True).start()
+
+    def requests(self, client, upstream):
+        with contextlib.suppress(OSError):
+            while data := client.recv(1 << 20):
+                if self.marker in data and not self.held.is_set():
+                    self.held.set()
+                    self.released.wait()
+                upstream.sendall(data)
+
+    def replies(self, upstream, client):
+        with contextlib.suppress(OSError):
+            while data := upstream.recv(1 << 20):
+                if self.released.is_set() and data != b"+QUEUED\r\n":
+                    self.answered.set()
+                with contextlib.suppress(OSError):
+                    client.sendall(data)
+
+
+@contextlib.contextmanager
+def stalled(beside, node, marker, source, *options):
+    """Starts an importer, and delivers its request with `marker` at the end of the block."""
+    with contextlib.closing(Stall(node, marker)) as stall:
+        importer = beside.quorate("import", source, "--into", addr(stall), *options)
+        assert stall.held.wait(60), importer.log()
+        yield importer
+        stall.released.set()
+        assert stall.answered.wait(60)
+
+
+def url(source):
+    return f"redis://{addr(source)}"
+
+
+def cut_over(source, node, *options):
+    quorate("import", url(source), "--into", addr(node), "--cut-over", *options)
+
+
+@pytest.mark.parametrize("marker", [b"SETUSER", b"DELUSER", b"REPLACE"])
+def test_users_and_functions_stay_as_changed_after_the_import(beside, node, marker):
+    source, options = beside.redis(), ["--users", "--functions"]
+    source.call("ACL", "SETUSER", "app", "on", ">old")
+    source.call("FUNCTION", "LOAD", LIBRARY)
+    if marker == b"DELUSER":
+        first = beside.quorate("import", url(source), "--into", addr(node), *options)
+        first.wait_says("following")
+        first.kill()
+        source.call("ACL", "DELUSER", "app")
+
+    with stalled(beside, node, marker, url(source), *options) as importer:
+        importer.kill()
+        cut_over(source, node, *options)
+        assert node.call("FCALL", "answer", 0) == 42
+        assert (node.call("ACL", "GETUSER", "app") is None) == (marker == b"DELUSER")
+        node.call("ACL", "SETUSER", "app", "reset", "on", ">new")
+        node.call("FUNCTION", "LOAD", "REPLACE", LIBRARY.replace("42", "43"))
+        users = node.call("ACL", "LIST")
+    assert (node.call("ACL", "LIST"), node.call("FCALL", "answer", 0)) == (users, 43)
+
+
+@pytest.mark.parametrize("is_replicated", [False, True])
+def test_a_dropped_index_does_not_return(beside, node, make_cluster, tmp_path, is_replicated):
+    commands = encode(*"FT.CREATE tags SCHEMA g TAG".split()) * is_replicated
+    indexes = {} if is_replicated else {"tags": info(attribute("g", "g", "TAG SEPARATOR ,"))}
+    source = SearchPrimary(make_cluster().start(1).nodes[0], rdb(tmp_path / "a.rdb", METADATA), commands, listing(indexes))
+    with source, stalled(beside, node, b"$4\r\ntags\r\n", source.url) as importer:
+        importer.kill()
+        quorate("import", source.url, "--into", addr(node), "--cut-over")
+        node.call("FT.DROPINDEX", "tags")
+    assert not node.call("FT._LIST")
+
+
+def test_a_late_takeover_leaves_no_checkpoint(beside, node):
+    source = beside.redis()
+    with stalled(beside, node, TAKEOVER, url(source)) as importer:
+        importer.kill()
+        cut_over(source, node)
+    assert node.call("EXISTS", "quorate:import") == 0
+
+
+def test_a_late_end_spares_the_checkpoint_of_a_newer_import(beside, node):
+    source = beside.redis()
+    with stalled(beside, node, END, url(source), "--cut-over") as importer:
+        importer.kill()
+        quorate("import", "--finish", "--into", addr(node))
+        beside.quorate("import", url(source), "--into", addr(node)).wait_says("following")
+    assert node.call("EXISTS", "quorate:import") == 1
+
+
+def test_a_paused_importer_checks_again_that_the_cluster_is_empty(beside, node):
+    source = beside.redis()
+    with stalled(beside, node, TAKEOVER, url(source)) as importer:
+        cut_over(source, node)
+        node.call("SET", "acknowledged", 1)
+    assert importer.process.wait(60) == 1 and "the cluster has 1 keys" in importer.log()
+    assert node.call("KEYS", "*") == [b"acknowledged"]
