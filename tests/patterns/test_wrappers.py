@@ -157,6 +157,14 @@ def test_a_stalled_request_has_no_effect_after_its_retry_got_a_reply(relay, db, 
     assert (db.llen("work"), db.get("balance")) == (1, b"100")
 
 
+def test_a_number_is_used_up_with_all_keys_in_their_order(relay, db):
+    db.set("{t}c", 0)
+    relay.stalls = True
+    with pytest.raises(redis.ResponseError, match="no such key"):
+        db.pipeline().rename("{t}b", "{t}a").rename("{t}e", "{t}d").execute()
+    assert relay.requests.split(b"EXISTS\r\n")[-1].split()[1::2] == [b"{t}b", b"{t}a", b"{t}e", b"{t}d"]
+
+
 @pytest.mark.parametrize("how", ["command", "pipeline"])
 def test_the_caller_gets_the_reply_of_a_stalled_request_that_runs_just_after_its_retry(node, relay, db, how):
     db.set("balance", 0)

@@ -348,9 +348,9 @@ class Quorate extends Redis {
     async #retire(request, deliver, reject) {
         request.isRetired = true;
         try {
-            // The shard of the first key records the number.
-            const key = await this.#firstKey(request);
-            await this.#ask("once", [request.session, request.number, ...(key ? ["EXISTS", key] : ["PING"])]);
+            // The first key selects the shard that records the number, and all keys together select the region.
+            const keys = await this.#keys(request);
+            await this.#ask("once", [request.session, request.number, ...(keys.length > 0 ? ["EXISTS", ...keys] : ["PING"])]);
             this.#answered(request, false, deliver);
         } catch (error) {
             // The request has a recorded reply, which this fetches.
@@ -360,12 +360,14 @@ class Quorate extends Redis {
         }
     }
 
-    async #firstKey(request) {
+    async #keys(request) {
+        const keys = [];
         for (const { name, args } of request.isTransaction ? request.commands.slice(1, -1) : request.commands) {
             // ERR means that the command has no keys, or is malformed.
-            const [key] = await this.#ask("command", ["GETKEYS", name, ...args]).catch((error) => (error.message.startsWith("ERR ") ? [] : Promise.reject(error)));
-            if (key) return key;
+            const own = await this.#ask("command", ["GETKEYS", name, ...args]).catch((error) => (error.message.startsWith("ERR ") ? [] : Promise.reject(error)));
+            keys.push(own);
         }
+        return keys.flat();
     }
 
     /** Sends a command ahead of the waiting requests. */

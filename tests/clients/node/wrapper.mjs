@@ -157,6 +157,11 @@ await scenario("a stalled node delivers a request after its retry has got a repl
         assert.deepEqual([await db.llen("work"), await db.get("balance")], [1, "100"]);
     }
 
+    // All keys together select the region that records the number.
+    relay.stalls = true;
+    await assert.rejects(db.multi().call("ATOMIC").rename("{t}b", "{t}a").get("{t}c").exec());
+    assert.deepEqual(relay.requests.split("EXISTS\r\n").at(-1).match(/\{t\}./g), ["{t}b", "{t}a", "{t}c"]);
+
     // The first attempt wins after the retry has failed, so the caller gets its reply.
     await admin.del("balance");
     relay.stalls = true;

@@ -50,9 +50,9 @@ async def retire(ask: Callable[..., Awaitable[Any]], prefix: Sequence[Any], line
     The server records no blocking timeout, and no error that has changed nothing. A stalled node could still execute an earlier attempt.
     """
     try:
-        # The shard of the first key records the number.
-        key = await _first_key(ask, lines)
-        await ask(*prefix, *(["PING"] if key is None else ["EXISTS", key]))
+        # The first key selects the shard that records the number, and all keys together select the region.
+        keys = await _keys(ask, lines)
+        await ask(*prefix, *(["EXISTS", *keys] if keys else ["PING"]))
     except redis.RedisError as error:
         if str(error).startswith("this number was used"):
             return False
@@ -60,16 +60,16 @@ async def retire(ask: Callable[..., Awaitable[Any]], prefix: Sequence[Any], line
     return True
 
 
-async def _first_key(ask: Callable[..., Awaitable[Any]], lines: Sequence[Sequence[Any]]) -> bytes | None:
+async def _keys(ask: Callable[..., Awaitable[Any]], lines: Sequence[Sequence[Any]]) -> list[bytes]:
+    keys: list[bytes] = []
     for line in lines:
         try:
-            for key in await ask("COMMAND", "GETKEYS", *words(line), **RAW):
-                return bytes(key)
+            keys += await ask("COMMAND", "GETKEYS", *words(line), **RAW)
         except redis.ResponseError as error:
             # The command has no keys, or is malformed.
             if error_code(error) != "ERR":
                 raise
-    return None
+    return keys
 
 
 def unknown_outcome(cause: object) -> redis.ResponseError:
