@@ -80,3 +80,25 @@ def test_a_deposed_region_is_told_how_to_take_over(make_cluster):
             return "without region-arbiter" in str(connection.pipeline([("QUORATE", "REGION", "TAKEOVER", "west")]))
 
     eventually(is_advised, "the refusal names the remedy", timeout=90)
+
+
+def test_a_deposed_region_cannot_remove_the_other_at_an_empty_arbiter(make_cluster):
+    arbiter, east, west = start(make_cluster)
+    east.kill()
+    order(west, "TAKEOVER", "east")
+    west.kill()
+    arbiter.call("FLUSHALL")
+    east.launch()
+    eventually(lambda: "has no record of this cluster" in warnings(east), "east leads without a lease", timeout=60)
+
+    with east.connect(timeout=60) as connection:
+        reply = str(connection.pipeline([("QUORATE", "REGION", "REMOVE", "west")]))
+    assert "may have taken over" in reply and "without region-arbiter" in reply, reply
+    assert "west" in regions(east)
+
+
+def test_an_empty_arbiter_allows_the_removal_of_a_standby_that_answers(make_cluster):
+    arbiter, east, _ = start(make_cluster)
+    arbiter.call("FLUSHALL")
+    east.call("QUORATE", "REGION", "REMOVE", "west", timeout=60)
+    assert list(east.members()) == [east.number]
