@@ -175,6 +175,12 @@ impl DeferredEffects {
 
         if !self.in_inherited_job {
             self.observations.push(Observation::Acknowledgement(change.at.clone()));
+
+            // The queue of a capture has no net change, so its jobs stay at the target.
+            let has_finished_jobs = cause.effects.change == Change::FinishJobs && !conditions.is_empty();
+            if has_finished_jobs && !self.queues.contains_key(change.at) {
+                self.observations.push(Observation::OmittedAcknowledgement);
+            }
         }
 
         // A key with a TTL may be missing during the replay.

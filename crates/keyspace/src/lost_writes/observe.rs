@@ -130,6 +130,9 @@ impl DeferredEffects {
                 Observation::UnnamedReads => _ = footprint.hazards.insert(Hazard::UnnamedReads),
                 Observation::Removal(at) => _ = removals.insert(at),
                 Observation::Acknowledgement(at) => _ = footprint.acknowledged.insert(at),
+                Observation::OmittedAcknowledgement => {
+                    footprint.hazards.insert(Hazard::LacksAcknowledgement);
+                }
                 Observation::Decision => {}
             }
         }

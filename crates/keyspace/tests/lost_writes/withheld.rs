@@ -187,3 +187,16 @@ fn a_grant_of_access_is_applied_only_by_its_number() {
     assert!(matches!(&withheld[..], [only] if only.contains("write 2: it grants access")), "{withheld:?}");
     assert_eq!(replay.run(&mut fork, Options { overwrite: [2].into(), ..Options::default() }, 2), [""; 0]);
 }
+
+#[test]
+fn a_write_is_withheld_if_it_has_acknowledged_a_job_of_a_capture() {
+    let shared = parse("\0capture origin:m: m:; SET m:1 1");
+    let work =
+        "QPOP origin:m: 1000; EVAL redis.call('INCR','paid')redis.call('QACK','origin:m:',ARGV[1]) 0 $";
+    let (mut target, file) = Fork::before_replay(&shared, &parse(work), &[]);
+
+    let mut replay = Replay { file: &file, batch_writes: 1, done: 0 };
+    let withheld = replay.run(&mut target, Options::default(), file.len());
+    assert!(matches!(&withheld[..], [only] if only.contains("lacks its acknowledgement")), "{withheld:?}");
+    assert_eq!(integer(&mut target, "EXISTS paid"), 0);
+}

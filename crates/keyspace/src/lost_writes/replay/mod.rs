@@ -199,7 +199,9 @@ impl Hazard {
             Self::SeveralLogs => "it is a part of a transaction over several logs",
             Self::UnknownRetry => "it is a ONCE request that its client may have retried",
             Self::OutOfSequence => "the lost timeline may have skipped it, and the file may have it twice",
-            Self::LacksAcknowledgement => "the file lacks its acknowledgement, so a worker repeats its job",
+            Self::LacksAcknowledgement => {
+                "the file lacks its acknowledgement, so a worker repeats its job: leave it out with --skip"
+            }
             Self::Oversized => {
                 "it is too large for a transaction, so stop the clients of its keys before you apply it"
             }

@@ -179,6 +179,8 @@ pub(crate) enum Observation {
     Removal(DbKey),
     /// The write has acknowledged a job of this queue, or entries of this stream.
     Acknowledgement(DbKey),
+    /// The write has acknowledged a job that no write of the file removes.
+    OmittedAcknowledgement,
     /// The write has replaced this expiry time of a key whose TTL is suspended.
     ReplacedTtl(DbKey, u64),
     /// The event at this position of the journal needs this addition.
