@@ -283,6 +283,25 @@ def test_only_the_same_recovery_continues_with_the_directory_of_an_interrupted_o
         code, text = run(*other)
         assert code != 0 and f"with --before {point}" in text and "dropped-1" in text, text
     assert run(*line, "--before", point)[0] == 0
-    assert [copy.name for copy in node.folder.glob("dropped-*")] == ["dropped-1"]
     node.restart()
     assert has_entries(node)
+
+
+@pytest.mark.extended
+def test_a_repeated_recovery_keeps_the_writes_of_a_release_that_has_ignored_the_marker(make_cluster):
+    (node,) = make_cluster().start(1).nodes
+    node.call("SET", "k", "v")
+    node.call("FLUSHALL")
+    node.terminate()
+    point = json.loads(recover(node, "--deletions", "--json")[0])["deletions"][0]["point"]
+    line = ("recover", "--data-dir", node.folder, "--accept-loss", "--yes", "--before", point)
+    assert run(*line)[0] == 0
+
+    node.restart()
+    node.call("SET", "later", "written beside the marker")
+    node.terminate()
+    (node.folder / "recovering").write_text(f"dropped-1 {point}\n")
+
+    code, text = run(*line)
+    assert code == 0 and "dropped-2" in text, text
+    assert any(b"written beside the marker" in file.read_bytes() for file in (node.folder / "dropped-2").rglob("*") if file.is_file())

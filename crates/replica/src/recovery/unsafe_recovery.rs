@@ -320,13 +320,12 @@ pub async fn accept_loss_replacing(
     // Run all checks, and copy what will be dropped, before the identity or the log changes.
     let before = inspect(env, dir)?;
     let ends = consistent_cut(env, dir, point)?;
-    // The marker follows a complete copy of the original files, so a later attempt needs none.
-    let mut unfinished = Unfinished::to(env, dir, point)?;
-    if unfinished.is_none()
-        && let Some(copy) = keep_dropped(env, dir, &before, &ends, point).await?
-    {
-        unfinished = Some(Unfinished::begin(env, dir, &copy, point)?);
-    }
+    // Each attempt keeps a copy. Earlier releases ignore the marker, and may have accepted writes since.
+    let copy = keep_dropped(env, dir, &before, &ends, point).await?;
+    let unfinished = match (Unfinished::to(env, dir, point)?, copy) {
+        (None, Some(copy)) => Some(Unfinished::begin(env, dir, &copy, point)?),
+        (earlier, _) => earlier,
+    };
 
     // Leave the old cluster before the log changes, so that no old member ever sees a forced log.
     let identity = Identity::open(env, dir)?;
@@ -468,10 +467,19 @@ async fn keep_dropped(
     );
     let copy = DroppedData::of(env, dir, origin, 1)?;
     if !copy.copy_files().await? {
+        let advice = match Unfinished::to(env, dir, point)? {
+            Some(earlier) => format!(
+                "Free space, and repeat the command. An interrupted attempt may have changed the data: keep \
+                 {}, which has the original",
+                earlier.copy.display()
+            ),
+            None => "Free space, or run `quorate restore` from it into a directory on another disk; nothing \
+                 was changed"
+                .to_owned(),
+        };
         let text = format!(
             "{} needs twice the size of its log and snapshots free, for a copy of what the recovery drops. \
-             Free space, or run `quorate restore` from it into a directory on another disk; nothing was \
-             changed",
+             {advice}",
             dir.display()
         );
         return Err(io::Error::new(io::ErrorKind::StorageFull, text));
