@@ -83,6 +83,8 @@ pub(crate) struct Inner {
     everysec: AtomicBool,
     /// See [`Cluster::set_changesets_complete`]. 0 while this node lacks changesets.
     changesets_complete: AtomicU64,
+    /// See [`Cluster::set_recovered_region`].
+    is_recovered_region: AtomicBool,
     pub(crate) health: Health,
     failure_detector: FailureDetector,
     pub(crate) upgrade: Upgrade,
@@ -116,6 +118,7 @@ impl Cluster {
             prefs: Mutex::default(),
             leaving: Mutex::default(),
             changesets_complete: AtomicU64::new(0),
+            is_recovered_region: AtomicBool::new(false),
         };
         Self { inner: Arc::new(inner) }
     }

@@ -28,9 +28,14 @@ pub const LOST_CHANGESETS_ADVICE: &str = "Start the nodes of this region that ar
 
 impl Cluster {
     /// Records that this node has all changesets that the state at log index `index` retains. `None` means
-    /// that it lacks some which another region may need.
+    /// that it lacks some.
     pub fn set_changesets_complete(&self, index: Option<u64>) {
         self.inner.changesets_complete.store(index.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// Records whether a recovery has taken this active-active region out of its group.
+    pub fn set_recovered_region(&self, is_recovered: bool) {
+        self.inner.is_recovered_region.store(is_recovered, Ordering::Relaxed);
     }
 
     /// Waits briefly until other nodes have the changesets of the node `leaving`.
@@ -69,7 +74,14 @@ impl Inner {
         let liveness = self.liveness();
         let is_source = |id: &NodeId| *id != leaving && !view.is_witness(*id) && !liveness.is_down(*id);
 
-        let can_supply = !liveness.is_down(leaving) && self.changesets_complete_on(leaving).await != Some(0);
+        let is_running = !liveness.is_down(leaving);
+        let complete = if is_running { self.changesets_complete_on(leaving).await } else { None };
+        // A recovery must be able to remove its lost nodes, and no other region fetches from this one.
+        if complete.unwrap_or(0) == 0 && self.is_recovered_region.load(Ordering::Relaxed) {
+            return None;
+        }
+
+        let can_supply = is_running && complete != Some(0);
         if can_supply {
             for id in view.voters.iter().copied().filter(is_source) {
                 if !self.has_all_changesets(id, index).await {

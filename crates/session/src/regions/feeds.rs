@@ -372,9 +372,8 @@ pub(super) async fn fill_gaps(node: &Node) {
             .map(|(region, (floor, last))| (*region, node.changesets.first_missing(*region, *floor), *last));
         let missing = Vec::from_iter(missing.filter(|(_, first, last)| first <= last));
         let index = node.replica.with_keyspace(Keyspace::index);
-        // No region fetches from a recovered one, and the recovery must be able to remove its lost nodes.
-        let has_all_needed = missing.is_empty() || node.has_forked_timeline();
-        node.cluster.set_changesets_complete(has_all_needed.then_some(index));
+        node.cluster.set_changesets_complete(missing.is_empty().then_some(index));
+        node.cluster.set_recovered_region(node.has_forked_timeline());
         let stalled_for = (!missing.is_empty()).then(|| advanced_at.elapsed());
         node.cluster.set_process_warning("active-active regions", status::warning(node, stalled_for));
         if missing.is_empty() {
