@@ -566,8 +566,8 @@ pub(crate) fn an_undo_log_must_fit_into_the_host() {
 
     // Writes to one value copy it once, and a transaction without an undo log copies nothing.
     pair.run("EVAL for~i=1,1000~do~redis.call('HSET','h','f1',i)~end 0; SETBIT bit 7 1");
-    pair.run(&Vec::from_iter((1..=10000).map(|n| format!("DEL {n}"))).join("; "));
-    assert_eq!([pair.run("HSTRLEN h f1"), pair.run("EXISTS 10000")], ["4", "0"]);
+    pair.run(&Vec::from_iter((1..=1000).map(|n| format!("HDEL h{n} f1"))).join("; "));
+    assert_eq!([pair.run("HSTRLEN h f1"), pair.run("HSTRLEN h1000 f1")], ["4", "0"]);
 
     pair.run("\0directory.set config.request-memory-max 0");
     pair.run("EVAL for~i=1,8000~do~redis.call('RPUSH','list',('x'):rep(1000))~end 0");

@@ -42,7 +42,7 @@ impl Forecast {
         self.arguments.steps += charge.steps;
         if may_search_compact(command) {
             self.searched_words += args.len() as u64;
-            self.conversions += u64::from(command.is_write());
+            self.conversions += u64::from(command.is_write() && charge.stored > 0);
         }
         self.arguments.stored += charge.stored;
         match command.cost.kind {
