@@ -290,7 +290,7 @@ def test_only_the_same_recovery_continues_with_the_directory_of_an_interrupted_o
 @pytest.mark.extended
 def test_a_repeated_recovery_keeps_the_writes_of_a_release_that_has_ignored_the_marker(make_cluster):
     (node,) = make_cluster().start(1).nodes
-    node.call("SET", "k", "v")
+    node.call("MSET", *(word for n in range(ENTRIES) for word in (f"k:{n}", "v")))
     node.call("FLUSHALL")
     node.terminate()
     point = json.loads(recover(node, "--deletions", "--json")[0])["deletions"][0]["point"]

@@ -84,7 +84,6 @@ def test_a_forced_recovery_removes_the_nodes_with_the_only_changesets(region):
 def test_a_recovered_region_keeps_a_running_node_with_the_only_changesets(region):
     east, new, _ = start_with_gap(region)
     east.nodes[1].kill()
-    east.wait_voters(3)
     eventually(lambda: new[0].call("QUORATE", "RECOVER", "ACCEPT-LOSS", 2, timeout=120) == [], "it recovers", timeout=120)
 
     with new[0].connect(timeout=120) as connection:
