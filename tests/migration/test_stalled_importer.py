@@ -5,6 +5,7 @@ import socket
 import threading
 
 import pytest
+from support.active_regions import group, merge
 from support.resp_client import encode
 from support.transfer import LIBRARY, addr, quorate
 from test_import_indexes import METADATA, SearchPrimary, attribute, info, listing
@@ -137,3 +138,13 @@ def test_a_paused_importer_checks_again_that_the_cluster_is_empty(beside, node):
         node.call("SET", "acknowledged", 1)
     assert importer.process.wait(60) == 1 and "the cluster has 1 keys" in importer.log()
     assert node.call("KEYS", "*") == [b"acknowledged"]
+
+
+@pytest.mark.parametrize("into", ["east", "west"])
+def test_functions_are_imported_in_any_active_region(beside, region, into):
+    source, regions = beside.redis(), {name: region(name) for name in ("east", "west")}
+    group(*regions.values())
+    source.call("FUNCTION", "LOAD", LIBRARY)
+    quorate("import", source.save(), "--into", addr(regions[into]), "--functions", "--merge")
+    merge(*regions.values())
+    assert regions[into].call("FCALL", "answer", 0) == 42

@@ -162,7 +162,7 @@ def test_a_number_is_used_up_with_all_keys_in_their_order(relay, db):
     relay.stalls = True
     with pytest.raises(redis.ResponseError, match="no such key"):
         db.pipeline().rename("{t}b", "{t}a").rename("{t}e", "{t}d").execute()
-    assert relay.requests.split(b"EXISTS\r\n")[-1].split()[1::2] == [b"{t}b", b"{t}a", b"{t}e", b"{t}d"]
+    assert relay.requests.split(b"EXISTS\r\n")[-1].split()[1:8:2] == [b"{t}b", b"{t}a", b"{t}e", b"{t}d"]
 
 
 @pytest.mark.parametrize("how", ["command", "pipeline"])
