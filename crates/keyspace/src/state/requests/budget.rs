@@ -14,6 +14,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::memory_stamp::MemoryStamp;
 use super::request_limits::Limits;
+use super::undo_charges::{SharedValues, UndoUsage};
 use crate::state::keyspace::Keyspace;
 
 /// The work of sorting one member, and of adding it to a new sorted set.
@@ -137,8 +138,7 @@ struct Usage {
     measured: u64,
     /// The largest temporary memory of a command.
     temporary: u64,
-    /// The words of its writes under an undo log, or in a speculative execution.
-    written_words: u64,
+    undo: UndoUsage,
 }
 
 /// See the module.
@@ -159,6 +159,8 @@ pub(crate) struct Budget {
     exceeded: Option<Exceeded>,
     /// The hash of the key whose compact value the running command has changed.
     pub(crate) changed_compact: Option<u64>,
+    /// Valid once the request has used up its free words.
+    pub(super) shared_values: SharedValues,
 }
 
 impl Default for Budget {
@@ -180,6 +182,7 @@ impl Budget {
             enforcement: Enforcement::Enforced,
             exceeded: None,
             changed_compact: None,
+            shared_values: SharedValues::default(),
         }
     }
 
@@ -210,10 +213,8 @@ impl Budget {
         self.request.steps += steps;
     }
 
-    /// Counts the words of a write, and returns those of the request so far.
-    pub(super) fn count_written_words(&mut self, words: usize) -> u64 {
-        self.request.written_words += words as u64;
-        self.request.written_words
+    pub(super) fn undo_usage(&mut self) -> &mut UndoUsage {
+        &mut self.request.undo
     }
 
     /// The bytes that the request has been charged beyond its arguments.

@@ -15,7 +15,6 @@ use quorate_inject::{Bug, is_injected};
 use quorate_script::Library;
 
 use super::string_undo::{EditedStrings, StringUndo};
-use super::undo_charges::UndoCharges;
 use crate::state::catalog::search_indexes::Catalog;
 use crate::state::catalog::users::Acl;
 use crate::state::keyspace::{Keyspace, is_past};
@@ -74,7 +73,6 @@ pub(crate) struct UndoLog {
     /// All keys are in this shard and none is locked, so the element cannot be rerouted.
     has_all_keys: bool,
     changes: Vec<UndoRecord>,
-    pub(super) charges: UndoCharges,
     strings: EditedStrings,
     /// The ranges of the running [`Keyspace::modify_ranges`].
     next_edit: Option<Vec<Range<usize>>>,
@@ -157,7 +155,6 @@ impl Keyspace {
             rerouted: Arc::default(),
             has_all_keys: false,
             changes: Vec::new(),
-            charges: UndoCharges::default(),
             strings: EditedStrings::default(),
             next_edit: None,
             version: self.meta.version,

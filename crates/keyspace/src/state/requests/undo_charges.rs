@@ -24,25 +24,31 @@ const PART_BYTES_PER_WORD: u64 = 512;
 /// What one write copies at least in a list or a stream, whose elements are packed into nodes.
 const NODE_BYTES: u64 = 4 << 10;
 
-/// An estimate of the memory of an undo log. It depends only on the commands and the contents (R204).
-#[derive(Debug, Default)]
-pub(super) struct UndoCharges {
+/// An estimate of the undo log of a request. It depends only on the commands and the contents (R204).
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct UndoUsage {
+    written_words: u64,
     bytes: u64,
-    /// For each written key, by database and hash, how much of its old value is still shared.
-    shared_bytes: BTreeMap<(usize, u64), u64>,
 }
 
-impl UndoCharges {
-    fn add_write(&mut self, place: (usize, u64), old: Option<&Value>, words: u64) {
-        let shared_bytes = self.shared_bytes.entry(place).or_insert_with(|| {
+/// For each written key, by database and hash, how many bytes of its old value are still shared.
+#[derive(Debug, Default)]
+pub(super) struct SharedValues(BTreeMap<(usize, u64), u64>);
+
+impl SharedValues {
+    /// Returns the bytes that a write adds to the undo log.
+    fn add_write(&mut self, place: (usize, u64), old: Option<&Value>, words: u64) -> u64 {
+        let mut first_bytes = 0;
+        let shared_bytes = self.0.entry(place).or_insert_with(|| {
             let (copied, shared) = old.map_or((0, 0), split_at_first_write);
-            self.bytes += KEY_BYTES + copied;
+            first_bytes = KEY_BYTES + copied;
             shared
         });
+
         let least = if matches!(old, Some(Value::List(_) | Value::Stream(_))) { NODE_BYTES } else { 0 };
         let copied = (words * PART_BYTES_PER_WORD).max(least).min(*shared_bytes);
         *shared_bytes -= copied;
-        self.bytes += copied;
+        first_bytes + copied
     }
 }
 
@@ -68,9 +74,12 @@ impl Keyspace {
     /// Counts the words of a write, and returns whether the request has used up its free ones. Call it under
     /// an undo log, and in a speculative execution, which stands in for one that may have it.
     pub(crate) fn must_charge_undo(&mut self, words: usize) -> bool {
-        let is_charged = self.budget.count_written_words(words) > FREE_WORDS;
-        if is_charged {
-            self.abort_speculation();
+        let usage = self.budget.undo_usage();
+        let was_free = usage.written_words <= FREE_WORDS;
+        usage.written_words += words as u64;
+        let is_charged = usage.written_words > FREE_WORDS;
+        if was_free && is_charged {
+            self.budget.shared_values = SharedValues::default();
         }
         is_charged
     }
@@ -84,12 +93,10 @@ impl Keyspace {
         words: usize,
         may_edit: bool,
     ) -> Result<(), Exceeded> {
-        if let Some(undo) = &mut self.observers.undo {
-            let hash = self.settings.rules.hash(key);
-            let old = self.databases[db].table.get(hash, key).filter(|_| may_edit);
-            undo.charges.add_write((db, hash), old.map(|record| &record.value), words as u64);
-        }
-        if self.has_room_for_undo() {
+        let hash = self.settings.rules.hash(key);
+        let old = self.databases[db].table.get(hash, key).filter(|_| may_edit).map(|record| &record.value);
+        let bytes = self.budget.shared_values.add_write((db, hash), old, words as u64);
+        if self.add_undo_bytes(bytes) {
             return Ok(());
         }
         self.budget.set_exceeded(Exceeded::Memory);
@@ -98,14 +105,19 @@ impl Keyspace {
 
     /// Charges the undo records of a flush. Returns whether the host has room for them.
     pub(crate) fn charge_undo_of_flush(&mut self, keys: u64) -> bool {
-        if let Some(undo) = &mut self.observers.undo {
-            undo.charges.bytes += keys * KEY_BYTES;
-        }
-        self.has_room_for_undo()
+        !self.can_undo() || self.add_undo_bytes(keys * KEY_BYTES)
     }
 
-    fn has_room_for_undo(&self) -> bool {
-        let bytes = self.observers.undo.as_ref().map_or(0, |undo| undo.charges.bytes);
+    /// Returns whether the host has room for the undo log.
+    fn add_undo_bytes(&mut self, added: u64) -> bool {
+        let usage = self.budget.undo_usage();
+        usage.bytes += added;
+        let bytes = usage.bytes;
+
+        // Half of the allowance always has room. Beyond it, only serial execution can decide.
+        if bytes > self.budget.limits().host_bytes / 2 {
+            self.abort_speculation();
+        }
         self.budget.host_has_room(bytes) || is_injected(Bug::UndoLogUncharged)
     }
 }
