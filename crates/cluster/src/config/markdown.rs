@@ -66,14 +66,20 @@ When a node restarts, it compares the file and the environment with those of its
 | has changed, but is immutable (`databases`), would remove the password, or is named by `--keep` | keeps the cluster's value, and warns until the two are equal |
 | was removed | keeps the cluster's value, and warns until that value changes or the node restarts |
 
-A node that was down compares only the current values. If a command has undone a change of the file meanwhile, undo it in that node's
-file too. If any user was created and deleted while the node was down, it creates no new user, and warns instead.
+A node that was down cannot tell whether a command has undone a change meanwhile. In two cases it therefore warns instead:
+
+- If another node has applied a change of its configuration during that time, it applies no change.
+- If any user was created and deleted during that time, it creates no new user.
+
+If commands have both made and undone a change, undo it in that node's file before you start the node.
 
 The warnings appear in `quorate status` and in the metric `quorate_warnings`. The first start after an upgrade from a release without this
 comparison applies nothing. It warns about differences if the file is newer than the previous start.
 
 If a member starts with a password (`requirepass`, or a line for the user `default`) and the cluster has none, the node sets that password
-for the cluster before it serves clients.
+for the cluster before it serves clients. It first creates the configured users that are missing. If any user was ever deleted, it creates
+only those that are new in its configuration, and none in the two cases above or on its first start.
+It warns of each user that it left out.
 
 ## What ACL patterns protect
 
