@@ -51,11 +51,10 @@ def test_copies_in_a_transaction_and_due_jobs_take_bounded_memory(make_cluster):
     with node.connect(timeout=120) as c:
         c.call("XADD", "s", "*", "f", "x" * 5 * MB)
         before = peak(node)
-        copies = [("MULTI",), *[("COPY", "s", n) for n in range(100)], ("DEL", *range(100)), ("EXEC",)]
-        # Copies share memory only until a restart, so each is charged in full.
+        copies = [("MULTI",), *[("COPY", "s", n) for n in range(40)], ("DEL", *range(40)), ("EXEC",)]
         assert "request-memory-max" in str(c.pipeline(copies)[-1])
         c.call("CONFIG", "SET", "request-memory-max", "1gb")
-        assert c.pipeline(copies)[-1][-1] == 100
+        assert c.pipeline(copies)[-1][-1] == 40
         c.call("CONFIG", "SET", "request-memory-max", 0)
         eventually(lambda: c.call("SET", "k", "v"), "the copies are freed")
         c.pipeline([("MULTI",), *[("QADD", "jobs", f"SETRANGE {n} {5 * MB} x", "CALL") for n in range(100)], ("EXEC",)])

@@ -167,7 +167,7 @@ def test_a_used_key_outlives_thousands_of_others(make_cluster):
     node.call("CONFIG", "SET", "maxmemory-samples", 10)
     for policy in "allkeys-lru", "allkeys-lfu":
         node.call("FLUSHALL")
-        limit(node, 4 * MB, policy)
+        limit(node, 15 * MB // 4, policy)
         hot = [f"hot{n}" for n in range(50)]
         used, stop = threading.Event(), threading.Event()
 
