@@ -576,6 +576,20 @@ pub(crate) fn an_undo_log_must_fit_into_the_host() {
     assert!(reply.starts_with(&format!("{DISCARDED}OOM")), "{reply}");
 }
 
+/// A speculation estimates an undo log, which these scripts do not have in serial execution.
+#[test]
+fn a_script_without_an_undo_log_is_not_refused_in_a_speculation() {
+    let mut pair = Pair::new(&[]);
+    let on_each_set = |command: &str| {
+        let script = format!("for~i=1,10000~do~redis.call('{command}',KEYS[1],'member'..i)~end");
+        batch(&[&format!("EVAL {script} 1 a"), &format!("EVAL {script} 1 b")])
+    };
+    pair.apply(on_each_set("SADD"));
+    pair.run(&format!("\0directory.set config.request-memory-max {}", MB / 2));
+    assert_eq!(pair.apply(on_each_set("SREM")), ["nil", "nil"]);
+    assert_eq!(pair.run("EXISTS a b"), "0");
+}
+
 #[test]
 pub(crate) fn leaving_a_compact_encoding_is_charged() {
     let long = "x".repeat(100);

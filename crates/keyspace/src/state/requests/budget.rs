@@ -32,7 +32,7 @@ const UNTRACKED_BUILT_PARTS: u64 = 8;
 /// Estimating a command takes at most about this part of its work.
 const ESTIMATE_PARTS: u64 = 4;
 /// A request that needs more is not executed speculatively, because each worker thread would need that much.
-const SPECULATION_BYTES_MAX: u64 = 32 << 20;
+pub(super) const SPECULATION_BYTES_MAX: u64 = 32 << 20;
 
 /// The keys that were written, by database and name, and whether each got a new value.
 pub(crate) type WrittenKeys = BTreeMap<(usize, Vec<u8>), bool>;

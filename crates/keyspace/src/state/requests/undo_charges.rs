@@ -10,7 +10,7 @@ use quorate_data::size::JOB_BYTES;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
-use super::budget::Exceeded;
+use super::budget::{Exceeded, SPECULATION_BYTES_MAX};
 use crate::state::keyspace::Keyspace;
 
 /// The first words of a request's writes are not estimated, so that a short request pays no lookups.
@@ -114,8 +114,9 @@ impl Keyspace {
         usage.bytes += added;
         let bytes = usage.bytes;
 
-        // Half of the allowance always has room. Beyond it, only serial execution can decide.
-        if bytes > self.budget.limits().host_bytes / 2 {
+        // Half of the allowance always has room. Beyond it, only serial execution can decide. A speculation
+        // also makes these copies itself, on each worker thread.
+        if bytes > (self.budget.limits().host_bytes / 2).min(SPECULATION_BYTES_MAX) {
             self.abort_speculation();
         }
         self.budget.host_has_room(bytes) || is_injected(Bug::UndoLogUncharged)
