@@ -86,7 +86,7 @@ fn catching_seed(bug: Bug) -> u64 {
         Bug::LearnerAheadOfFsync | Bug::NoLeaseMargin | Bug::FormerVoterIsElected => 3,
         Bug::FirstEntryOfTermNotSynced => 3,
         Bug::FoundSnapshotNotSynced => 4,
-        Bug::CommitRecordNotSynced => 6,
+        Bug::CommitRecordNotSynced => 7,
         Bug::IgnoreFailedFsync => 8,
         Bug::SnapshotBeforeLog => 13,
         _ => 0,

@@ -147,10 +147,13 @@ pub(crate) fn write_arrives_two_terms_later(seed: u64) -> Vec<Violation> {
     lab.set(line, "u:late");
     lab.run_for(2 * MS);
     lab.hand_over(second);
-    // The first node is asked to lead again, while its messages are blocked.
+    // The first node is asked to lead again. It answers the probe that precedes a transfer, and then its
+    // messages are blocked.
+    lab.delay(second, first, 4 * MS);
+    lab.ask_to_hand_over(back, first);
+    lab.run_for(7 * MS);
     lab.block(first, second);
     lab.block(first, origin);
-    lab.ask_to_hand_over(back, first);
     // After an election timeout, the second node would lead again and accept the write. So its clock runs
     // slowly meanwhile.
     let machine = lab.c.machine(second);
