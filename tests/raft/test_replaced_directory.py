@@ -1,5 +1,6 @@
 """A node writes only to the data directory that it has locked. Renames stand for mounts: open files stay, and paths lead elsewhere."""
 
+import os
 import shutil
 import subprocess
 
@@ -55,6 +56,35 @@ def test_a_node_exits_when_its_disk_is_detached(make_cluster, tmp_path, leaves_m
     disk.rename(node.folder)
     node.restart()
     assert node.call("GET", "k") == b"v"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounts a directory, which needs root")
+@pytest.mark.parametrize("name", ["log", "snapshots"])
+@pytest.mark.parametrize("is_detached", [False, True])
+def test_a_node_exits_when_the_mount_of_a_subdirectory_changes(make_cluster, tmp_path, name, is_detached):
+    (node,) = make_cluster().start(1).nodes
+    node.call("SET", "k", "v")
+    node.terminate()
+    place, disk = node.folder / name, tmp_path / "disk"
+    shutil.copytree(place, disk)
+    mount, detach = ["mount", "--bind", disk, place], ["umount", "--lazy", place]
+    try:
+        if is_detached:
+            subprocess.run(mount, check=True)
+        node.restart()
+        assert node.call("SAVE") == "OK"
+        node.stop()
+        subprocess.run(detach if is_detached else mount, check=True)
+        before = contents(place)
+        assert_exits(node, 3, f"{place} is no longer")
+        assert contents(place) == before
+
+        subprocess.run(mount if is_detached else detach, check=True)
+        node.restart()
+        assert node.call("GET", "k") == b"v"
+        node.terminate()
+    finally:
+        subprocess.run(detach, check=False)
 
 
 @pytest.mark.parametrize("is_created_again", [False, True])

@@ -111,8 +111,8 @@ impl Unreadable {
 /// The payload of the error of any operation in a locked directory whose path leads elsewhere.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{} is no longer the data directory that this process has locked: a disk was mounted or detached there, \
-     or the directory was moved. Put the right directory at this path, and start again",
+    "{} is no longer the data directory that this process has locked, or a part of it: a disk was mounted \
+     or detached there, or the directory was moved. Put the right directory at this path, and start again",
     .0.display()
 )]
 pub struct DirectoryReplaced(pub PathBuf);

@@ -14,6 +14,7 @@ use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::disk::{create_dir, read_at, retry, with_context, write_all};
+use super::subdirectories::Subdirectories;
 use crate::disk::{DirectoryReplaced, LOCK_FILE};
 
 /// The locks are released when this is dropped or the process exits.
@@ -30,6 +31,7 @@ pub(super) struct LockedDirs {
 struct LockedDir {
     path: PathBuf,
     handle: Arc<OwnedFd>,
+    subdirectories: Subdirectories,
     _lock_file: OwnedFd,
 }
 
@@ -68,18 +70,30 @@ impl LockedDirs {
     pub(super) fn lock(&self, path: &Path) -> io::Result<()> {
         let handle = lock_directory(path)?;
         let lock_file = take_lock_file(path, &handle)?;
-        let dir = LockedDir { path: path.to_owned(), handle: Arc::new(handle), _lock_file: lock_file };
+        let dir = LockedDir {
+            path: path.to_owned(),
+            handle: Arc::new(handle),
+            subdirectories: Subdirectories::default(),
+            _lock_file: lock_file,
+        };
         self.dirs.write().unwrap_or_else(PoisonError::into_inner).push(dir);
         Ok(())
     }
 
-    /// Stops the node if `path` is in a locked directory whose path leads elsewhere.
+    /// Stops the node if `path` is in a locked directory whose path leads elsewhere, or in a subdirectory
+    /// that is on another mount than before.
     pub(super) fn resolve<'a>(&self, path: &'a Path) -> io::Result<Place<'a>> {
         let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
         let found = dirs.iter().find_map(|dir| Some((dir, path.strip_prefix(&dir.path).ok()?)));
         let Some((dir, within)) = found else { return Ok(Place { dir: None, path }) };
 
         self.check(dir)?;
+        if let Some(parent) = within.parent().filter(|parent| !parent.as_os_str().is_empty())
+            && dir.subdirectories.has_moved(&dir.handle, parent)
+        {
+            return Err(self.stop_as_replaced(dir.path.join(parent)));
+        }
+
         let within = if within.as_os_str().is_empty() { Path::new(".") } else { within };
         Ok(Place { dir: Some(dir.handle.clone()), path: within })
     }
@@ -87,6 +101,7 @@ impl LockedDirs {
     /// See [`crate::Disk::check_lock`].
     pub(super) fn check_lock(&self, path: &Path) -> io::Result<()> {
         let Some(handle) = self.resolve(path)?.dir else { return Ok(()) };
+        self.check_subdirectories(path)?;
         if !matches!(rustix::fs::statat(&*handle, LOCK_FILE, AtFlags::empty()), Err(Errno::NOENT)) {
             return Ok(());
         }
@@ -97,6 +112,7 @@ impl LockedDirs {
             // The memory of this node may be the only copy of the data, so it must not exit (R193).
             create_dir(&Self::default(), &dir.path)?;
             dir.handle = Arc::new(lock_directory(&dir.path)?);
+            dir.subdirectories = Subdirectories::default();
         }
 
         // A failure, as on a full disk, must not prevent the repair of other files.
@@ -113,6 +129,22 @@ impl LockedDirs {
         }
     }
 
+    fn stop_as_replaced(&self, path: PathBuf) -> io::Error {
+        let error = io::Error::other(DirectoryReplaced(path));
+        self.stop(&error);
+        error
+    }
+
+    /// Checks all subdirectories of the locked directory that contains `path`.
+    fn check_subdirectories(&self, path: &Path) -> io::Result<()> {
+        let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
+        let Some(dir) = dirs.iter().find(|dir| path.starts_with(&dir.path)) else { return Ok(()) };
+        match dir.subdirectories.find_moved(&dir.handle) {
+            Some(moved) => Err(self.stop_as_replaced(dir.path.join(moved))),
+            None => Ok(()),
+        }
+    }
+
     fn check(&self, dir: &LockedDir) -> io::Result<Found> {
         // Both are read each time, because some file systems renumber an open directory.
         match (rustix::fs::stat(dir.path.as_path()), rustix::fs::fstat(&*dir.handle)) {
@@ -126,9 +158,7 @@ impl LockedDirs {
                 Ok(Found::Deleted)
             }
             (Ok(_), Ok(_)) | (Err(Errno::NOENT | Errno::NOTDIR), _) => {
-                let error = io::Error::other(DirectoryReplaced(dir.path.clone()));
-                self.stop(&error);
-                Err(error)
+                Err(self.stop_as_replaced(dir.path.clone()))
             }
             (Err(errno), _) | (_, Err(errno)) => Err(with_context("stat", &dir.path, errno)),
         }

@@ -4,6 +4,7 @@
 //! - `direct`: appends to the log with direct I/O.
 //! - `gradual_delete`: frees the space of large deleted files in steps.
 //! - `locked_dirs`: keeps operations in the data directory that was locked.
+//! - `subdirectories`: notices a disk that is mounted or detached within that directory.
 //! - `net`: TCP.
 //! - `local`: Unix sockets.
 //! - `io_threads`: threads that serve client connections.
@@ -19,6 +20,7 @@ mod locked_dirs;
 mod net;
 mod random;
 mod resolver;
+mod subdirectories;
 
 use std::io;
 use std::sync::Arc;
