@@ -61,6 +61,16 @@ class Stall:
                     client.sendall(data)
 
 
+class Break(Stall):
+    """A relay that breaks the connection when it reads exactly `marker`."""
+
+    def requests(self, client, upstream):
+        with contextlib.suppress(OSError):
+            while (data := client.recv(1 << 20)) and data != self.marker:
+                upstream.sendall(data)
+            client.shutdown(socket.SHUT_RDWR)
+
+
 @contextlib.contextmanager
 def stalled(beside, node, marker, source, *options):
     """Starts an importer, and delivers its request with `marker` at the end of the block."""
@@ -148,3 +158,15 @@ def test_functions_are_imported_in_any_active_region(beside, region, into):
     quorate("import", source.save(), "--into", addr(regions[into]), "--functions", "--merge")
     merge(*regions.values())
     assert regions[into].call("FCALL", "answer", 0) == 42
+
+
+def test_an_import_fails_if_a_change_outside_a_transaction_gets_no_reply(beside, region):
+    source, east, west = beside.redis(), region("east"), region("west")
+    group(east, west)
+    source.call("FUNCTION", "LOAD", LIBRARY)
+    # In a transaction, EXEC follows the command in the same write.
+    alone = encode("FUNCTION", "LOAD", "REPLACE", LIBRARY)
+    with contextlib.closing(Break(west, alone)) as relay:
+        importer = beside.quorate("import", source.save(), "--into", addr(relay), "--functions", "--merge")
+        assert importer.process.wait(60) == 1
+    assert "the outcome of FUNCTION is unknown" in importer.log()

@@ -234,7 +234,7 @@ impl Checkpoint {
                 Value::Array(mut replies) => replies.pop().context("no reply")?,
                 // The transaction was refused. An active-active region, for example, cannot forward it to the
                 // primary region. The command then runs alone, or gives its own error.
-                Value::Error(_) => client.call(args)?,
+                Value::Error(_) => call_unguarded(client, args)?,
                 _ => bail!(io::Error::other("the key quorate:import has changed")),
             };
             check_transient(&reply)?;
@@ -282,6 +282,21 @@ fn transact(client: &mut Client, args: &[&[u8]]) -> anyhow::Result<Value> {
     let mut replies = client.exchange(&[&commands.bytes], commands.count)?;
     replies.iter().try_for_each(check_transient)?;
     replies.pop().context("no reply")
+}
+
+/// Sends a command outside a transaction. An unknown outcome is a permanent error: after a retry the import
+/// could succeed, and a stalled node could then apply the first attempt over a newer change.
+fn call_unguarded(client: &mut Client, args: &[&[u8]]) -> anyhow::Result<Value> {
+    let cause = match client.call(args) {
+        Ok(Value::Error(text)) if text.starts_with("UNKNOWN") => text,
+        Ok(reply) => return Ok(reply),
+        Err(error) => format!("{error:#}"),
+    };
+    bail!(
+        "the outcome of {} is unknown ({cause}). A stalled node may still apply it: check that all nodes \
+         respond, and then run the import again",
+        String::from_utf8_lossy(args[0])
+    )
 }
 
 /// Fails if a transaction was refused, or if one of its commands has failed.
