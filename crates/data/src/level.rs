@@ -115,6 +115,9 @@ pub struct Behaviour {
     /// A JSON write in an active-active region is conditional if its evaluation has passed a filter or an
     /// array position. When off, that is guessed from the text of its path.
     pub evaluates_conditions: bool,
+    /// The increment of an INCREX in an active-active region carries the key's old expiry time. When off, it
+    /// carries the new one, and is listed as a conflict if that is later.
+    pub increments_before_ttl: bool,
     /// A changeset delimits each transaction and names the keys that it has read, for the replay of void
     /// writes.
     pub notes_reads: bool,
@@ -171,10 +174,26 @@ pub struct Behaviour {
     pub has_portable_numbers: bool,
     /// Lua hashes every byte of a string, which changes the order of tables with long keys.
     pub hashes_whole_strings: bool,
+    /// A Lua function or operator is charged for the part of a string that it reads, and the charge for a
+    /// garbage collection does not make the next one due. When off, some pay for the whole string, and others
+    /// for none of it, so that one step can take any time.
+    pub charges_actual_lua_work: bool,
+    /// The iterators of `string.gmatch` are Lua functions. When off, about 4,000 of them between two garbage
+    /// collections fail the script with an internal error.
+    pub keeps_iterators_in_lua: bool,
     /// The subscribers of a capture get `LOST` for an expiry or an eviction outside the log of its stream.
     pub reports_missed_changes: bool,
     /// A saga step that a worker has claimed and released with `SILENT` is still compensated.
     pub compensates_released_steps: bool,
+    /// A job is checked against its `WITHIN` when it is claimed, started, executed or acknowledged. When off,
+    /// only the timer of its queue checks it, which can be late.
+    pub checks_job_deadlines: bool,
+    /// The QPOP of a cross-shard transaction commits with the grace period that it ran with. When off, its
+    /// shard uses its own, and may claim another job than the reply names.
+    pub pins_grace_period: bool,
+    /// A shard grants the cache lease of a committed cross-shard transaction even beyond its limits. When
+    /// off, it refuses that lease, and so skips a fill in the same transaction.
+    pub commits_cache_leases: bool,
     /// The retry of a ONCE request gets its recorded reply even while memory is short or an origin's queue is
     /// full.
     pub answers_retries_first: bool,
@@ -229,6 +248,7 @@ impl Behaviour {
             classifies_all_jobs: eight,
             follows_merge_rules: eight,
             evaluates_conditions: level >= 9,
+            increments_before_ttl: level >= 9,
             notes_reads: level >= 9,
             watches_definitions: level >= 9,
             saves_fork_versions: level >= 9,
@@ -250,8 +270,13 @@ impl Behaviour {
             checks_table_order: level >= 9,
             has_portable_numbers: level >= 9,
             hashes_whole_strings: level >= 9,
+            charges_actual_lua_work: level >= 9,
+            keeps_iterators_in_lua: level >= 9,
             reports_missed_changes: level >= 9,
             compensates_released_steps: level >= 9,
+            checks_job_deadlines: level >= 9,
+            pins_grace_period: level >= 9,
+            commits_cache_leases: level >= 9,
             answers_retries_first: level >= 9,
         }
     }

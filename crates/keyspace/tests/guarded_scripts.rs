@@ -78,6 +78,8 @@ fn no_address_shows_anywhere() {
         "local t, k = { a = 1 }, {} t[k] = 1 t[k] = nil for k in pairs(t) do end",
         "return next({ [type] = 1 })",
         "table.foreach({ [{}] = 1 }, function() end)",
+        "return table.maxn({ [{}] = 1 })",
+        "local t, k = { 1 }, {} t[k] = 1 t[k] = nil return cjson.encode(t)",
         "local t = { a = 1 } table.foreach(t, function() t[{}] = 1 end)",
         "local t, k = { a = 1 }, {} t[k] = 1 t[k] = nil return cjson.encode(t)",
         "local t, k = { a = 1 }, {} t[k] = 1 t[k] = nil return cmsgpack.pack(t)",
@@ -121,6 +123,176 @@ fn all_work_counts_in_proportion() {
     // Each coroutine takes less than what is counted at a time.
     let code = "for i = 1, 2000 do coroutine.wrap(function() for i = 1, 900 do end end)() end";
     assert!(spend(&mut r, 1_000_000, code).contains("more steps than a script may take"));
+}
+
+/// Whether a script may repeat `work` so often within a million steps, at cluster versions 8 and 9. Its
+/// strings have about 100 kB.
+fn fits_at_8_and_9(times: usize, work: &str) -> [bool; 2] {
+    let code = format!(
+        "local s, blank = ('abcdefghi,'):rep(1e4), (' '):rep(1e5)
+        local other, packed, f = 'z' .. s, cmsgpack.pack(s), loadstring('return [[' .. s .. ']]')
+        for i = 1, {times} do {work} end
+        return 1"
+    );
+    [8, 9].map(|level| {
+        let reply = spend(&mut Replica::at_level(level, 1), 1_000_000, &code);
+        assert!(reply == "1" || reply.contains("more steps than a script may take"), "{work}: {reply}");
+        reply == "1"
+    })
+}
+
+#[test]
+fn reading_a_part_of_a_string_costs_only_that_part_from_cluster_version_9_on() {
+    for (times, work) in [
+        (2000, "assert(s:find(',', i, true) == math.ceil(i / 10) * 10)"),
+        (2000, "assert(s:find('hi', i) < i + 10)"),
+        (2000, "assert(s:find('', i) == i)"),
+        (2000, "assert(select(3, struct.unpack('>I4xc3', s, i)) == i + 8)"),
+        (2000, "assert(cmsgpack.unpack_one(s, i) == i + 1)"),
+        (2000, "assert(cmsgpack.unpack_limit(s, 2, i) == i + 2)"),
+        (2000, "assert(s < other and s <= other)"),
+        (2000, "s = s .. ''"),
+        (1, "assert(not other:sub(1, 2e4):find('^(.+)%1$'))"),
+    ] {
+        assert_eq!(fits_at_8_and_9(times, work), [false, true], "{work}");
+    }
+}
+
+#[test]
+fn a_script_can_have_any_number_of_iterators() {
+    let code = "local iterators, count = {}, 0
+        for i = 1, 20000 do iterators[i] = ('a b'):gmatch('%a') end
+        for _, words in ipairs(iterators) do for word in words do count = count + 1 end end
+        return count";
+    assert_eq!(spend(&mut Replica::at_level(9, 1), 100_000_000, code), "40000");
+}
+
+#[test]
+fn reading_all_of_a_string_costs_all_of_it() {
+    for (times, work) in [
+        (1000, "s:find('!', 1, true)"),
+        (50, "s:find('ih', 1, true)"),
+        (50, "s:find(s, 1, true)"),
+        (100, "struct.unpack('c100000', s)"),
+        (100, "pcall(struct.unpack, 's', s)"),
+        (50, "cmsgpack.unpack_one(packed)"),
+        (50, "cmsgpack.unpack_limit(s, 3000)"),
+        (200, "local a = s <= s"),
+        (200, "local a = '' .. s"),
+        (1, "blank:sub(1, 2e4):find('^(.+)%1!')"),
+    ] {
+        assert_eq!(fits_at_8_and_9(times, work), [false, false], "{work}");
+    }
+}
+
+#[test]
+fn functions_that_were_free_are_charged_from_cluster_version_9_on() {
+    for (times, work) in [
+        (200, "redis.sha1hex(s)"),
+        (100, "redis.error_reply(s)"),
+        (100, "redis.status_reply(s)"),
+        (10, "loadstring(blank)"),
+        (50, "string.dump(f)"),
+        (20, "struct.size(blank)"),
+        (20, "struct.pack(blank)"),
+        (2000, "s:byte(1, 7000)"),
+        (200, "string.rep('x', '100000')"),
+        (200, "tonumber(blank, 16)"),
+        (50, "string.find('', s)"),
+    ] {
+        assert_eq!(fits_at_8_and_9(times, work), [true, false], "{work}");
+    }
+}
+
+#[test]
+fn a_call_that_fails_late_is_charged_from_cluster_version_9_on() {
+    for (times, work) in [
+        (200, "pcall(string.format, '%q%d', s)"),
+        (200, "pcall(string.format, '%s%d', s)"),
+        (100, "pcall(cjson.encode, { s, type })"),
+        (100, "pcall(cmsgpack.pack, s, { [type] = 1 })"),
+        (100, "pcall(struct.pack, 'sb', s, {})"),
+        (100, "pcall(string.gsub, 'ab', '.', { a = s, b = {} })"),
+        (200, "pcall(function() return {} .. s .. s end)"),
+        (200, "pcall(error, s)"),
+        (200, "pcall(error, { err = s })"),
+        (200, "pcall(cjson.encode_keep_buffer, s)"),
+    ] {
+        assert_eq!(fits_at_8_and_9(times, work), [true, false], "{work}");
+    }
+}
+
+#[test]
+fn one_step_does_bounded_work_from_cluster_version_9_on() {
+    for work in [
+        // Patterns and replacements.
+        "local set = '[' .. s .. ']' for _ = 1, 100 do string.find('x', set) end",
+        "local set = '[' .. s for _ = 1, 200 do pcall(string.match, 'x', set) end",
+        "s:sub(1, 200):find('[' .. s .. ']*')",
+        "local late = s .. '.' for _ = 1, 50 do string.find('', late) end",
+        "('a'):rep(100):gsub('(b*)a', ('%1'):rep(5e4))",
+        // Conversions to numbers.
+        "local one = blank .. 1 for _ = 1, 200 do local a = one + 0 end",
+        "local one = blank .. 1 for _ = 1, 200 do for _ = one, 0 do end end",
+        "local one = blank .. 1 for _ = 1, 200 do math.sin(one) end",
+        "local one, t = blank .. 1, {} for i = 1, 200 do t[i] = one end math.max(unpack(t))",
+        "local one, t = blank .. 1, {} for i = 1, 200 do t[i] = one end bit.bor(unpack(t))",
+        "for _ = 1, 200 do string.rep('x', 1e5 - 2^32) end",
+        // Tables.
+        "local t = {} for i = 1, 5000 do t[i] = i end \
+         for _ = 1, 100 do table.foreach(t, math.randomseed) end",
+        "local t = { [type] = 1 } for i = 1, 1e4 do t[i] = 1 end for i = 0, 31 do t[2^i] = 1 end \
+         for _ = 1, 500 do local n = #t end",
+        "local f = loadstring('return { error(),' .. ('1,'):rep(2e4) .. '}') for _ = 1, 2000 do pcall(f) end",
+        // Deep calls and long functions.
+        "local function f(n) if n == 0 then return s:byte(1, 1000) end return select(1, f(n - 1)) end \
+         for _ = 1, 200 do f(50) end",
+        "local function f(n) if n > 0 then return 1 + f(n - 1) end \
+         for _ = 1, 400 do pcall(error) end return 0 end f(5000)",
+        "loadstring('local a = {} ' .. ('a.b = 1 '):rep(1e4) .. \
+         'for _ = 1, 500 do pcall(cjson.decode) end')()",
+    ] {
+        assert_eq!(fits_at_8_and_9(1, work), [true, false], "{work}");
+    }
+}
+
+#[test]
+fn an_error_handler_ends_with_the_script() {
+    for handler in ["while true do end", "while true do xpcall(f, f) end"] {
+        let code = format!("local function f() {handler} end xpcall(f, f)");
+        let reply = spend(&mut Replica::at_level(9, 1), 1_000_000, &code);
+        assert!(reply.contains("more steps than a script may take"), "{handler}: {reply}");
+    }
+}
+
+#[test]
+fn a_result_of_emptied_tables_is_bounded_and_does_not_end_the_process() {
+    let result = |level, copies| {
+        let code = format!(
+            "local t, r = {{}}, {{}} for i = 1, 2^16 do t[i] = 1 end for i = 1, 2^16 do t[i] = nil end
+            for i = 1, {copies} do r[i] = {{ set = t }} end return r"
+        );
+        spend(&mut Replica::at_level(level, 1), 1_000_000, &code)
+    };
+    assert_eq!(result(8, 300), result(9, 300));
+    assert!(!result(9, 300).starts_with('-'));
+    assert!(result(9, 1100).contains("too many tables that were emptied"));
+}
+
+#[test]
+fn a_long_chunk_name_is_ignored_from_cluster_version_9_on() {
+    let code = "return select(2, pcall(loadstring('error(1)', '=' .. ('x'):rep(2000))))";
+    let [eight, nine] = [8, 9].map(|level| eval(&mut Replica::at_level(level, 1), code));
+    assert!(eight.starts_with("\"xxx") && nine.starts_with("\"(loadstring)"), "{eight}, {nine}");
+}
+
+#[test]
+fn the_charge_for_a_collection_does_not_cause_the_next_from_cluster_version_9_on() {
+    let code = "local kept, s = {}, ('x'):rep(2^20) for i = 1, 140 do kept[i] = s .. i end \
+                for i = 1, 1e6 do end return #kept";
+    let [eight, nine] = [8, 9].map(|level| spend(&mut Replica::at_level(level, 1), 100_000_000, code));
+    assert!(eight.contains("more steps than a script may take"), "{eight}");
+    assert_eq!(nine, "140");
 }
 
 #[test]

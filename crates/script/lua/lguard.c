@@ -35,8 +35,13 @@ void luaG_write (lua_State *L, Table *t) {
 ** It may raise an error, and the stack may move.
 */
 void luaG_work (lua_State *L, size_t n) {
-  if (!G(L)->guarded || !(L->hookmask & LUA_MASKCOUNT) || L->hookcount <= 0)
+  if (!G(L)->guarded || !(L->hookmask & LUA_MASKCOUNT))
     return;
+  if (L->hookcount <= 0) {  /* work is owed */
+    if (!luaG_guardswork(L)) return;
+    n += (size_t)(1 - L->hookcount);
+    L->hookcount = 1;
+  }
   while (n >= (size_t)L->hookcount) {
     n -= L->hookcount;
     resethookcount(L);
@@ -47,9 +52,39 @@ void luaG_work (lua_State *L, size_t n) {
 }
 
 
+/*
+** luaG_work for a place where no error may be raised and the stack must stay.
+** The count goes below zero, and the next instruction or luaG_work calls the
+** hook. It counts only after lua_guardwork.
+*/
+void luaG_owe (lua_State *L, size_t n) {
+  const int most = INT_MAX / 4;
+  if (!luaG_guardswork(L) || !(L->hookmask & LUA_MASKCOUNT) || L->hookcount < -most)
+    return;
+  L->hookcount -= n < (size_t)most ? (int)n : most;
+}
+
+
 void luaG_comparing (lua_State *L, const TString *l, const TString *r) {
   size_t len = l->tsv.len < r->tsv.len ? l->tsv.len : r->tsv.len;
+  if (luaG_guardswork(L)) {  /* it ends at the first difference */
+    size_t same = 0;
+    while (len - same >= 16 && memcmp(getstr(l) + same, getstr(r) + same, 16) == 0)
+      same += 16;
+    len = same;
+  }
   if (len >= 16) luaG_work(L, len / 16);
+}
+
+
+/*
+** The value on top is about to be raised. A message has been built, and
+** finding its place has walked the calls.
+*/
+void luaG_raising (lua_State *L) {
+  ptrdiff_t depth = L->ci - L->base_ci;
+  if (ttisstring(L->top - 1)) luaG_owe(L, tsvalue(L->top - 1)->len / 16);
+  if (depth >= 256) luaG_owe(L, depth);
 }
 
 
@@ -136,6 +171,24 @@ LUA_API void lua_work (lua_State *L, size_t n) {
   lua_lock(L);
   if (n > 0) luaG_work(L, n);
   lua_unlock(L);
+}
+
+
+LUA_API void lua_guardwork (lua_State *L) {
+  G(L)->guarded |= GUARDED_WORK;
+}
+
+
+LUA_API size_t lua_actualwork (lua_State *L, size_t n) {
+  if (!luaG_guardswork(L)) return 0;
+  luaG_work(L, n);
+  return n;
+}
+
+
+LUA_API size_t lua_tableslots (const void *t) {
+  const Table *h = (const Table *)t;
+  return (size_t)h->sizearray + sizenode(h);
 }
 
 

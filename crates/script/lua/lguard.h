@@ -28,6 +28,18 @@ LUA_API int lua_guarded (lua_State *L);
 /* work within one call that counts as `n' instructions */
 LUA_API void lua_work (lua_State *L, size_t n);
 
+/* counts the bytes that an operation really reads or writes from here on; the guard must be on */
+LUA_API void lua_guardwork (lua_State *L);
+
+/* lua_work that counts only after lua_guardwork; returns what it has counted */
+LUA_API size_t lua_actualwork (lua_State *L, size_t n);
+
+/* calls the hook for work that is owed; for a loop that runs no instruction */
+#define lua_paywork(L)	((void)lua_actualwork(L, 0))
+
+/* the slots that a traversal of a table, as from lua_topointer, passes */
+LUA_API size_t lua_tableslots (const void *t);
+
 /* whether the order of a table follows from addresses */
 LUA_API int lua_byaddress (lua_State *L, int idx);
 
@@ -92,6 +104,7 @@ LUA_API void lua_pushclosure (lua_State *L, const void *f);
 #define GUARDED_ORDER	2	/* after lua_guardorder */
 #define GUARDED_NUMBERS	4	/* after lua_guardnumbers */
 #define GUARDED_HASHES	8	/* after lua_guardhashes */
+#define GUARDED_WORK	16	/* after lua_guardwork */
 
 #define MARK_READONLY	1	/* it cannot be changed */
 #define MARK_SETTLED	2	/* a change is noted */
@@ -99,6 +112,8 @@ LUA_API void lua_pushclosure (lua_State *L, const void *f);
 
 #define luaG_checkwrite(L,t) \
 	{ if ((t)->marks & (MARK_READONLY | MARK_SETTLED)) luaG_write(L, t); }
+
+#define luaG_guardswork(L)	(G(L)->guarded & GUARDED_WORK)
 
 /* the operator `%' */
 #define luaG_mod(L,a,b) \
@@ -108,7 +123,9 @@ lua_Number luaG_unfusedmod (lua_Number a, lua_Number b);
 unsigned int luaG_hash (const char *str, size_t l);
 void luaG_write (lua_State *L, Table *t);
 void luaG_work (lua_State *L, size_t n);
+void luaG_owe (lua_State *L, size_t n);
 void luaG_comparing (lua_State *L, const TString *l, const TString *r);
+void luaG_raising (lua_State *L);
 
 #endif
 

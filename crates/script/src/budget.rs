@@ -62,6 +62,8 @@ pub struct SharedState {
     can_outgrow: bool,
     /// The run must be repeated in a dedicated interpreter. Everything that it does from now on is discarded.
     outgrown: Cell<bool>,
+    /// The script has returned, and its result is being converted.
+    pub(super) has_returned: Cell<bool>,
     /// The number of active Rust functions that call back into the script.
     nested: Cell<u64>,
     pub(super) collector: super::collector::Collector,
@@ -112,6 +114,7 @@ impl SharedState {
             spent_dedicated: Cell::default(),
             can_outgrow,
             outgrown: Cell::default(),
+            has_returned: Cell::default(),
             nested: Cell::default(),
             collector: super::collector::Collector::new(),
             unfinished: RefCell::default(),
@@ -142,6 +145,11 @@ impl SharedState {
             false => TOO_LONG,
         };
         Err(CallError::raise(text.to_owned()))
+    }
+
+    /// Like [`Self::charge`], for work that is free or estimated below cluster version 9.
+    pub(super) fn charge_actual(&self, steps: u64) -> mlua::Result<()> {
+        if self.level.charges_actual_lua_work { self.charge(steps) } else { Ok(()) }
     }
 
     /// Charges `steps` unless [`Self::charge`] would fail. Returns whether it has.
@@ -229,6 +237,7 @@ impl SharedState {
         self.spent.set(0);
         self.spent_dedicated.set(0);
         self.outgrown.set(false);
+        self.has_returned.set(false);
         self.unfinished.take();
         self.unprotected.set(0);
         self.resp.set(2);

@@ -15,7 +15,7 @@ const COLLECT_STEPS: u64 = 2_000_000;
 pub(super) const LARGE_RUN_BYTES: usize = 64 << 20;
 
 /// One step of a collection traverses this many bytes of live memory.
-const TRAVERSED_BYTES_PER_STEP: u64 = 64;
+pub(super) const TRAVERSED_BYTES_PER_STEP: u64 = 64;
 
 /// When an interpreter collects.
 #[derive(Debug)]
@@ -65,6 +65,10 @@ pub(super) fn collect_if_due(lua: &Lua, shared: &SharedState, limit: MemoryLimit
         };
         if is_charged {
             shared.charge_dedicated(lua.used_memory() as u64 / TRAVERSED_BYTES_PER_STEP)?;
+        }
+        // From 128 MB on, that charge alone would make the next collection due.
+        if shared.level.charges_actual_lua_work {
+            due_at.set(shared.spent() + COLLECT_STEPS);
         }
         if is_automatic.get() {
             lua.gc_restart();

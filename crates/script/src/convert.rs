@@ -6,7 +6,7 @@ use quorate_data::number::parse_i64;
 use quorate_resp::{Value as Resp, ValueDecoder, ValueError, ValueLimits};
 
 use crate::budget::SharedState;
-use crate::fast_path::has_had_address_keys;
+use crate::fast_path::{has_had_address_keys, table_slots};
 
 /// Creates an error table, as `redis.pcall` and `redis.error_reply` return it.
 pub(super) fn error_table(lua: &Lua, text: &str) -> mlua::Result<Table> {
@@ -181,8 +181,15 @@ pub fn ordered_len(table: &Table, level: &Behaviour) -> mlua::Result<usize> {
     Ok(len)
 }
 
-/// The highest key and the number of keys of a table, if all keys are positive integers.
-pub(super) fn integer_keys(table: &Table) -> mlua::Result<Option<(f64, usize)>> {
+/// The highest key and the number of keys of a table, if all keys are positive integers. Charges for the
+/// traversal.
+pub(super) fn integer_keys(table: &Table, shared: &SharedState) -> mlua::Result<Option<(f64, usize)>> {
+    // The work would depend on addresses. `ordered_len` refuses such a table.
+    if shared.level.checks_table_order && has_had_address_keys(table) {
+        return Ok(None);
+    }
+    shared.charge_actual(table_slots(table) as u64 / 8)?;
+
     let (mut last, mut count, mut has_others) = (0.0_f64, 0, false);
     let looked = table.for_each(|key: Value, _: bool| {
         let number = match key {

@@ -50,6 +50,8 @@ unsafe extern "C" {
     fn lua_guardorder(state: *mut lua_State);
     fn lua_guardnumbers(state: *mut lua_State);
     fn lua_guardhashes(state: *mut lua_State);
+    fn lua_guardwork(state: *mut lua_State);
+    fn lua_tableslots(table: *const c_void) -> usize;
 }
 
 /// A command that a fast path has executed, and that the general function must complete.
@@ -73,6 +75,14 @@ pub(super) fn has_had_address_keys(table: &Table) -> bool {
     unsafe { lua_hadaddresses(table.to_pointer()) != 0 }
 }
 
+/// The slots that a traversal of a table passes, including the empty ones. Their number differs between nodes
+/// if the table has had a key that is hashed by its address.
+#[must_use]
+pub fn table_slots(table: &Table) -> usize {
+    // SAFETY: the pointer is that of a table, which `table` keeps alive.
+    unsafe { lua_tableslots(table.to_pointer()) }
+}
+
 /// Makes `table.foreach` refuse a table whose order depends on addresses.
 pub(super) fn guard_table_order(lua: &Lua) -> mlua::Result<()> {
     // SAFETY: the C function only sets a field of the global state.
@@ -89,6 +99,12 @@ pub(super) fn guard_numbers(lua: &Lua) -> mlua::Result<()> {
 pub(super) fn guard_hashes(lua: &Lua) -> mlua::Result<()> {
     // SAFETY: the C function only sets a field of the global state.
     unsafe { lua.exec_raw((), |state| lua_guardhashes(state)) }
+}
+
+/// Makes Lua's own functions and operators count the bytes that they really read or write.
+pub(super) fn guard_work(lua: &Lua) -> mlua::Result<()> {
+    // SAFETY: the C function only sets a field of the global state.
+    unsafe { lua.exec_raw((), |state| lua_guardwork(state)) }
 }
 
 /// Whether the last garbage collection of the current run has met a weak table.

@@ -17,10 +17,16 @@ use mlua::{Lua, Table, Value};
 
 use super::{budget::SharedState, errors::error_here};
 
+/// The steps for one call of a function that parses a part of a string.
+const PARSE_CALL_STEPS: u64 = 40;
+
+/// The steps for each value that such a function builds, without its bytes.
+const PARSED_VALUE_STEPS: u64 = 20;
+
 /// Creates a table of the libraries by name, for an interpreter with a limit of `memory` bytes.
 pub(super) fn tables(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua::Result<Table> {
     let tables = lua.create_table()?;
-    tables.set("bit", bit::table(lua)?)?;
+    tables.set("bit", bit::table(lua, shared)?)?;
     tables.set("cjson", cjson::table(lua, shared, memory)?)?;
     tables.set("cmsgpack", cmsgpack::table(lua, shared, memory)?)?;
     tables.set("struct", structs::table(lua, shared, memory)?)?;
@@ -39,6 +45,15 @@ fn number_arg(lua: &Lua, value: Option<&Value>, n: usize, function: &str) -> mlu
         None => None,
     };
     number.ok_or_else(|| bad_arg(lua, value, n, function, "number"))
+}
+
+/// Charges for reading an argument, if it is a string. Lua counts the conversion to a number only once the
+/// call has returned, which is too late for a call with thousands of arguments.
+fn charge_string_arg(value: Option<&Value>, shared: &SharedState) -> mlua::Result<()> {
+    match value {
+        Some(Value::String(text)) => shared.charge_actual(text.as_bytes().len() as u64 / 16),
+        _ => Ok(()),
+    }
 }
 
 /// Converts argument `n` to a string. A number is accepted too.

@@ -52,13 +52,14 @@ pub struct LogBuffer {
 
 impl LogBuffer {
     /// Adds a line that consists of `parts`, separated by spaces.
-    pub(super) fn push(&mut self, level: LogLevel, parts: &[Vec<u8>]) {
+    pub(super) fn push(&mut self, level: LogLevel, parts: &[impl AsRef<[u8]>]) {
         if self.kept.len() >= LINES_MAX {
             self.dropped += 1;
             return;
         }
-        let bytes = parts.join(&b' ');
-        let text = String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)]);
+        let separated = parts.iter().flat_map(|part| b" ".iter().chain(part.as_ref()));
+        let bytes: Vec<u8> = separated.skip(1).take(LINE_BYTES_MAX).copied().collect();
+        let text = String::from_utf8_lossy(&bytes);
         let text = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
         self.kept.push(LogLine { level, text });
     }

@@ -58,8 +58,10 @@ pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, limit: MemoryLimit) -> 
         "REDIS_VERSION_NUM",
         version.split('.').flat_map(str::parse::<i64>).fold(0, |all, part| all << 8 | part),
     )?;
-    redis.set("error_reply", function(lua, error_reply)?)?;
-    redis.set("status_reply", function(lua, status_reply)?)?;
+    let state = shared.clone();
+    redis.set("error_reply", function(lua, move |lua, args| error_reply(lua, &args, &state))?)?;
+    let state = shared.clone();
+    redis.set("status_reply", function(lua, move |lua, args| status_reply(lua, &args, &state))?)?;
     let state = shared.clone();
     redis.set("sha1hex", function(lua, move |_, args: MultiValue| sha1_hex(&args, &state))?)?;
     let state = shared.clone();
@@ -237,8 +239,9 @@ pub(super) fn number_text(x: f64, shared: &SharedState) -> Vec<u8> {
     if shared.level.converts_numbers_as_redis { format_f64(x) } else { format_f64_17g(x) }.into_bytes()
 }
 
-fn error_reply(lua: &Lua, args: MultiValue) -> mlua::Result<Table> {
-    let Some(text) = one_string(&args) else { return convert::error_table(lua, WRONG_ARGUMENTS) };
+fn error_reply(lua: &Lua, args: &MultiValue, shared: &SharedState) -> mlua::Result<Table> {
+    let Some(text) = one_string(args) else { return convert::error_table(lua, WRONG_ARGUMENTS) };
+    shared.charge_actual(text.len() as u64 / 8)?;
     let text = String::from_utf8_lossy(&text).into_owned();
     let text = match text.strip_prefix('-') {
         Some(text) => text.to_owned(),
@@ -248,8 +251,9 @@ fn error_reply(lua: &Lua, args: MultiValue) -> mlua::Result<Table> {
     convert::error_table(lua, text.trim_end_matches(['\r', '\n']))
 }
 
-fn status_reply(lua: &Lua, args: MultiValue) -> mlua::Result<Table> {
-    let Some(text) = one_string(&args) else { return convert::error_table(lua, WRONG_ARGUMENTS) };
+fn status_reply(lua: &Lua, args: &MultiValue, shared: &SharedState) -> mlua::Result<Table> {
+    let Some(text) = one_string(args) else { return convert::error_table(lua, WRONG_ARGUMENTS) };
+    shared.charge_actual(text.len() as u64 / 8)?;
     let table = lua.create_table()?;
     table.raw_set("ok", lua.create_string(&text)?)?;
     Ok(table)
@@ -265,6 +269,7 @@ fn sha1_hex(args: &MultiValue, shared: &SharedState) -> mlua::Result<String> {
         Value::Number(x) => number_text(*x, shared),
         _ => Vec::new(),
     };
+    shared.charge_actual(text.len() as u64 / 16)?;
     Ok(Sha::of(&text).to_string())
 }
 
@@ -279,12 +284,8 @@ fn log(args: &MultiValue, shared: &SharedState) -> mlua::Result<()> {
     let Some(level) = LogLevel::of(level) else {
         return Err(CallError::raise("ERR Invalid debug level.".to_owned()));
     };
-    let parts: Vec<Vec<u8>> = args
-        .iter()
-        .skip(1)
-        .filter_map(|value| Word::of(value, shared))
-        .map(|word| word.bytes().to_vec())
-        .collect();
+    let words: Vec<Word<'_>> = args.iter().skip(1).filter_map(|value| Word::of(value, shared)).collect();
+    let parts: Vec<&[u8]> = words.iter().map(Word::bytes).collect();
     shared.charge(parts.iter().map(|part| part.len() as u64 / 16).sum())?;
     shared.lines.borrow_mut().push(level, &parts);
     Ok(())
@@ -374,6 +375,11 @@ fn register(args: MultiValue, shared: &SharedState) -> mlua::Result<()> {
         }
         _ => return raise("wrong number of arguments to redis.register_function"),
     };
+    // Functions can share one long description or list of flags, and each name is compared with all others.
+    let compared = function.name.len() * (1 + shared.registered.borrow().len() / 8);
+    let copied = function.description.as_ref().map_or(0, String::len);
+    shared.charge_actual(((compared + copied) / 8 + function.flags.len()) as u64)?;
+
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     if function.name.is_empty() || !function.name.chars().all(is_name) {
         return raise(

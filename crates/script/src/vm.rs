@@ -27,7 +27,7 @@ use super::{
     args,
     budget::{SharedState, UNPROTECTED_WORDS_MAX},
     calls::{Call, Replies, Running, running},
-    collector::{LARGE_RUN_BYTES, collect, collect_if_due},
+    collector::{LARGE_RUN_BYTES, TRAVERSED_BYTES_PER_STEP, collect, collect_if_due},
     errors::{CallError, NO_MEMORY, Returned, ScriptError, ScriptValue, error_value, location, outcome},
     fast_path::{MainThread, forget_stack_overflow},
     libraries, redis,
@@ -42,6 +42,9 @@ const TEXTS_MAX: usize = 4;
 
 /// Up to this many keys and arguments are passed individually instead of in tables.
 const WORDS_MAX: usize = 30;
+
+/// The steps for each byte that `loadstring` compiles.
+const COMPILED_BYTE_STEPS: u64 = 2;
 
 /// The step budget for loading a library.
 pub(super) const LOAD_STEPS_MAX: u64 = 50_000_000;
@@ -309,7 +312,10 @@ impl Vm {
         let limit = MemoryLimit { bytes: memory, is_shared };
         let native = native(&lua, &shared, limit)?;
         // An error can name a line of the prelude, so from cluster version 9 on both kinds have the same one.
-        let prelude = match (level.isolates_scripts, is_shared || level.charges_commands) {
+        let prelude = match (level.isolates_scripts, is_shared) {
+            _ if level.charges_actual_lua_work => {
+                concat!(include_str!("prelude.lua"), include_str!("bounded.lua"), include_str!("shared.lua"))
+            }
             (true, true) => concat!(include_str!("prelude.lua"), include_str!("shared.lua")),
             (true, false) => concat!(include_str!("prelude.lua"), include_str!("alone.lua")),
             (false, _) => include_str!("prelude5.lua"),
@@ -321,6 +327,9 @@ impl Vm {
         }
         if level.has_portable_numbers {
             super::fast_path::guard_numbers(&lua)?;
+        }
+        if level.charges_actual_lua_work {
+            super::fast_path::guard_work(&lua)?;
         }
         lua.set_globals(parts.get("globals")?)?;
         let mut vm = Self {
@@ -377,6 +386,7 @@ impl Vm {
                 self.hook()?;
                 self.execute(code, work, run)
             });
+        shared.has_returned.set(true);
         let text = self.main_thread.as_ref().map_or(&[][..], |main_thread| &main_thread.text);
         self.finish(outcome(&returned, text), finish);
         drop(returned);
@@ -531,11 +541,25 @@ impl Vm {
         }
         let (shared, limit) = (self.shared.clone(), self.limit);
         self.lua.set_global_hook(HookTriggers::new().every_nth_instruction(step), move |lua, _| {
-            shared.charge(STEP)?;
-            collect_if_due(lua, &shared, limit)?;
-            Ok(VmState::Continue)
+            on_hook(lua, &shared, limit).map(|()| VmState::Continue)
         })
     }
+}
+
+/// Charges the instructions since the last call of the hook, and collects garbage if that is due.
+fn on_hook(lua: &Lua, shared: &SharedState, limit: MemoryLimit) -> mlua::Result<()> {
+    let result = shared.charge(STEP).and_then(|()| collect_if_due(lua, shared, limit));
+
+    // Below cluster version 9, traversing the result calls the hook. Nothing would catch an error there, so
+    // Lua would abort the process.
+    if shared.has_returned.get() {
+        return Ok(());
+    }
+    // An error handler would run without the hook. `bounded.lua` skips it in a run that has ended.
+    if result.is_err() && shared.level.charges_actual_lua_work {
+        shared.exhaust();
+    }
+    result
 }
 
 /// The table of Rust functions and libraries that the prelude receives.
@@ -545,11 +569,19 @@ fn native(lua: &Lua, shared: &Rc<SharedState>, limit: MemoryLimit) -> mlua::Resu
     native.set("charge", lua.create_function(move |_, steps: f64| charged.charge(steps.max(0.0) as u64))?)?;
     let ended = shared.clone();
     native.set("check", lua.create_function(move |_, ()| ended.charge(0))?)?;
+    if shared.level.charges_actual_lua_work {
+        let ended = shared.clone();
+        native.set("has_ended", lua.create_function(move |_, ()| Ok(ended.charge(0).is_err()))?)?;
+    }
     let full = shared.clone();
     native.set(
         "no_memory",
-        lua.create_function(move |_, ()| {
+        lua.create_function(move |lua, ()| {
             full.outgrow();
+            // The operation that failed may have read a string or a table of any size.
+            if full.level.charges_actual_lua_work {
+                full.charge_dedicated(lua.used_memory() as u64 / TRAVERSED_BYTES_PER_STEP)?;
+            }
             full.charge(0)
         })?,
     )?;
@@ -562,7 +594,8 @@ fn native(lua: &Lua, shared: &Rc<SharedState>, limit: MemoryLimit) -> mlua::Resu
             other => Ok(other),
         })?,
     )?;
-    native.set("loadstring", lua.create_function(load_string)?)?;
+    let state = shared.clone();
+    native.set("loadstring", lua.create_function(move |lua, args| load_string(lua, args, &state))?)?;
     // CPU time differs between nodes, so the clock that scripts see stands still.
     native.set("clock", lua.create_function(|_, ()| Ok(0.0))?)?;
     native.set("redis", redis::table(lua, shared, limit)?)?;
@@ -575,9 +608,11 @@ fn native(lua: &Lua, shared: &Rc<SharedState>, limit: MemoryLimit) -> mlua::Resu
 fn load_string(
     lua: &Lua,
     (code, name, globals): (mlua::String, Option<String>, Table),
+    shared: &SharedState,
 ) -> mlua::Result<(Option<Function>, Option<String>)> {
     let name = name.unwrap_or_else(|| "=(loadstring)".to_owned());
     let code = code.as_bytes();
+    shared.charge_actual(code.len() as u64 * COMPILED_BYTE_STEPS + name.len() as u64 / 8)?;
     let chunk = lua.load(&code[..]).set_name(name).set_mode(ChunkMode::Text).set_environment(globals);
     match chunk.into_function() {
         Ok(function) => Ok((Some(function), None)),
@@ -719,20 +754,20 @@ mod tests {
     #[test]
     fn a_dedicated_interpreter_uses_the_same_memory_in_every_build() {
         let known = [
-            ("return 1", 76_255),
-            ("local t = {} for i = 1, 1000 do t[i] = {i, tostring(i), function() return i end} end", 334_204),
-            ("return {redis.call('list', 1, 2), redis.call('echo', ('x'):rep(2000))}", 94_140),
+            ("return 1", 79_065),
+            ("local t = {} for i = 1, 1000 do t[i] = {i, tostring(i), function() return i end} end", 337_014),
+            ("return {redis.call('list', 1, 2), redis.call('echo', ('x'):rep(2000))}", 96_950),
             (
                 "return {redis.pcall('-ERR no'), pcall(redis.call, '-ERR no'), pcall(cjson.decode, '{')}",
-                95_020,
+                97_830,
             ),
-            ("return cjson.encode(cjson.decode('{\"a\":[1,2,{\"b\":null}]}'))", 93_370),
+            ("return cjson.encode(cjson.decode('{\"a\":[1,2,{\"b\":null}]}'))", 96_180),
             (
                 "return {cmsgpack.unpack(cmsgpack.pack({1, 'a'})), struct.pack('>I2', 7), bit.tohex(9)}",
-                92_806,
+                95_616,
             ),
-            ("return {('a b'):gsub('%a', string.upper), ('%5.2f'):format(1), redis.sha1hex('')}", 92_503),
-            ("return coroutine.wrap(function() coroutine.yield(loadstring('return 1')()) end)()", 78_950),
+            ("return {('a b'):gsub('%a', string.upper), ('%5.2f'):format(1), redis.sha1hex('')}", 95_313),
+            ("return coroutine.wrap(function() coroutine.yield(loadstring('return 1')()) end)()", 81_760),
         ];
         let measured = known.map(|(source, _)| {
             let mut vm = Vm::dedicated(64 << 20, behaviour(9));

@@ -1,12 +1,14 @@
 //! `bit`: 32-bit bitwise operations, with the same functions and range as Lua BitOp.
 
+use std::rc::Rc;
+
 use mlua::{Lua, MultiValue, Table};
 
-use super::{bad_arg, number_arg};
-use crate::args::function;
+use super::{bad_arg, charge_string_arg, number_arg};
+use crate::{args::function, budget::SharedState};
 
 /// The table `bit`.
-pub(super) fn table(lua: &Lua) -> mlua::Result<Table> {
+pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>) -> mlua::Result<Table> {
     let table = lua.create_table()?;
     table.set("tobit", function(lua, |lua, x: MultiValue| arg(lua, &x, 0, "tobit").map(signed))?)?;
     table.set("bnot", function(lua, |lua, x: MultiValue| arg(lua, &x, 0, "bnot").map(|x| signed(!x)))?)?;
@@ -14,9 +16,9 @@ pub(super) fn table(lua: &Lua) -> mlua::Result<Table> {
         "bswap",
         function(lua, |lua, x: MultiValue| arg(lua, &x, 0, "bswap").map(|x| signed(x.swap_bytes())))?,
     )?;
-    fold(lua, &table, "band", |a, b| a & b)?;
-    fold(lua, &table, "bor", |a, b| a | b)?;
-    fold(lua, &table, "bxor", |a, b| a ^ b)?;
+    fold(lua, &table, "band", shared, |a, b| a & b)?;
+    fold(lua, &table, "bor", shared, |a, b| a | b)?;
+    fold(lua, &table, "bxor", shared, |a, b| a ^ b)?;
     shift(lua, &table, "lshift", |x, n| x << n)?;
     shift(lua, &table, "rshift", |x, n| x >> n)?;
     shift(lua, &table, "arshift", |x, n| ((x as i32) >> n) as u32)?;
@@ -26,12 +28,20 @@ pub(super) fn table(lua: &Lua) -> mlua::Result<Table> {
     Ok(table)
 }
 
-fn fold(lua: &Lua, table: &Table, name: &'static str, f: fn(u32, u32) -> u32) -> mlua::Result<()> {
+fn fold(
+    lua: &Lua,
+    table: &Table,
+    name: &'static str,
+    shared: &Rc<SharedState>,
+    f: fn(u32, u32) -> u32,
+) -> mlua::Result<()> {
+    let shared = shared.clone();
     table.set(
         name,
         function(lua, move |lua, args: MultiValue| {
             let mut result = arg(lua, &args, 0, name)?;
             for i in 1..args.len() {
+                charge_string_arg(args.get(i), &shared)?;
                 result = f(result, arg(lua, &args, i, name)?);
             }
             Ok(signed(result))

@@ -81,7 +81,10 @@ fn encode(lua: &Lua, args: &MultiValue, settings: Settings, library: &Library) -
     };
     let (shared, kept_max) = (&*library.shared, library.text_bytes_max);
     let mut encoder = Encoder { lua, settings, shared, out: Vec::new(), kept_max, dropped: 0 };
-    encoder.put(value, 0)?;
+    if let Err(error) = encoder.put(value, 0) {
+        shared.charge_actual(encoder.steps())?;
+        return Err(error);
+    }
     shared.charge(encoder.steps())?;
     lua.create_string(&encoder.out)
 }
@@ -194,7 +197,8 @@ impl Encoder<'_> {
         {
             return Ok(Some(table.raw_len()));
         }
-        let Some((last, count)) = integer_keys(table)?.filter(|(last, _)| *last <= f64::from(i32::MAX))
+        let Some((last, count)) =
+            integer_keys(table, self.shared)?.filter(|(last, _)| *last <= f64::from(i32::MAX))
         else {
             return Ok(None);
         };

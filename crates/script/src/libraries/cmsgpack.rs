@@ -5,7 +5,7 @@ use std::rc::Rc;
 use mlua::{Lua, MultiValue, Table, Value};
 
 use super::output::Output;
-use super::{number_arg, string_arg};
+use super::{PARSE_CALL_STEPS, PARSED_VALUE_STEPS, number_arg, string_arg};
 use crate::args::{function, function_of_any};
 use crate::budget::SharedState;
 use crate::convert::{integer_keys, ordered_len};
@@ -38,7 +38,7 @@ pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua:
     let general = function(lua, move |lua, args: MultiValue| {
         let (data, _) = data_and_offset(lua, &args, None, "unpack")?;
         drop(args);
-        unpack(lua, &data.as_bytes(), 0, usize::MAX, &state).map(|(values, _)| values)
+        unpack(lua, &data.as_bytes(), usize::MAX, Charge::WholeInput, &state).map(|(values, _)| values)
     })?;
     table
         .set("unpack", if shared.mirrors_dedicated() { fast_path::unpack(lua, general)? } else { general })?;
@@ -87,9 +87,7 @@ fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState, memory: usize) -> ml
         return Err(error_here(lua, "bad argument #0 to 'pack' (MessagePack pack needs input.)"));
     }
     let mut out = Output::new(memory);
-    for value in args {
-        put(lua, &mut out, value, 0, shared)?;
-    }
+    out.fill(shared, |out| args.iter().try_for_each(|value| put(lua, out, value, 0, shared)))?;
     shared.charge(out.len() as u64 / 4)?;
     out.to_lua(lua)
 }
@@ -103,7 +101,7 @@ fn put(lua: &Lua, out: &mut Output, value: &Value, depth: usize, shared: &Shared
         Value::String(string) => put_string(out, &string.as_bytes()),
         Value::Table(table) if depth < PACK_DEPTH_MAX => {
             shared.charge(10)?;
-            match sequence_len(table)? {
+            match sequence_len(table, shared)? {
                 Some(len) => put_sequence(lua, out, table, len, depth, shared)?,
                 None => put_map(lua, out, table, depth, shared)?,
             }
@@ -118,8 +116,8 @@ fn put(lua: &Lua, out: &mut Output, value: &Value, depth: usize, shared: &Shared
 }
 
 /// The length of a table whose keys are 1, 2, 3 and so on.
-fn sequence_len(table: &Table) -> mlua::Result<Option<usize>> {
-    Ok(integer_keys(table)?.and_then(|(last, count)| (last == count as f64).then_some(count)))
+fn sequence_len(table: &Table, shared: &SharedState) -> mlua::Result<Option<usize>> {
+    Ok(integer_keys(table, shared)?.and_then(|(last, count)| (last == count as f64).then_some(count)))
 }
 
 fn put_sequence(
@@ -230,20 +228,35 @@ fn unpack_some(
     limit: usize,
     shared: &SharedState,
 ) -> mlua::Result<MultiValue> {
-    let (mut values, end) = unpack(lua, data, offset, limit, shared)?;
-    values.push_front(Value::Number(if end == data.len() { -1.0 } else { end as f64 }));
+    let charge = if shared.level.charges_actual_lua_work { Charge::AsRead } else { Charge::WholeInput };
+    let (mut values, unread) = unpack(lua, &data[offset..], limit, charge, shared)?;
+    values.push_front(Value::Number(if unread == 0 { -1.0 } else { (data.len() - unread) as f64 }));
     Ok(values)
 }
 
+/// How a call pays for its input.
+#[derive(Clone, Copy)]
+enum Charge {
+    /// For all of it, in advance.
+    WholeInput,
+    /// For each value that it reads.
+    AsRead,
+}
+
+/// Unpacks at most `limit` values, and returns them with the number of bytes that remain.
 fn unpack(
     lua: &Lua,
     data: &[u8],
-    offset: usize,
     limit: usize,
+    charge: Charge,
     shared: &SharedState,
 ) -> mlua::Result<(MultiValue, usize)> {
-    shared.charge(steps_of_input(&data[offset..]))?;
-    let mut reader = Reader { lua, tokens: Tokens(&data[offset..]), shared };
+    shared.charge(match charge {
+        Charge::WholeInput => steps_of_input(data),
+        Charge::AsRead => PARSE_CALL_STEPS,
+    })?;
+
+    let mut reader = Reader { lua, tokens: Tokens(data), charge, shared };
     let mut values = Vec::new();
     while values.len() < limit && !reader.tokens.0.is_empty() {
         if values.len() == VALUES_MAX {
@@ -251,7 +264,7 @@ fn unpack(
         }
         values.push(reader.value(0)?);
     }
-    Ok((MultiValue::from_vec(values), data.len() - reader.tokens.0.len()))
+    Ok((MultiValue::from_vec(values), reader.tokens.0.len()))
 }
 
 /// The steps for unpacking these bytes, in addition to those for the values.
@@ -334,6 +347,7 @@ impl<'a> Tokens<'a> {
 struct Reader<'a> {
     lua: &'a Lua,
     tokens: Tokens<'a>,
+    charge: Charge,
     shared: &'a SharedState,
 }
 
@@ -343,7 +357,15 @@ impl Reader<'_> {
             return Err(error_here(self.lua, BAD_FORMAT));
         }
         self.shared.charge(VALUE_STEPS)?;
-        Ok(match self.tokens.next().map_err(|text| error_here(self.lua, text))? {
+
+        let unread = self.tokens.0;
+        let token = self.tokens.next().map_err(|text| error_here(self.lua, text))?;
+        if let Charge::AsRead = self.charge {
+            let read = &unread[..unread.len() - self.tokens.0.len()];
+            self.shared.charge(PARSED_VALUE_STEPS + steps_of_input(read))?;
+        }
+
+        Ok(match token {
             Token::Nil => Value::Nil,
             Token::Boolean(yes) => Value::Boolean(yes),
             Token::Number(x) => Value::Number(x),

@@ -3,11 +3,16 @@
 
 use std::ops::Range;
 
+use quorate_data::level::Behaviour;
+
 /// The maximum number of captures in a pattern.
 const CAPTURES_MAX: usize = 32;
 
 /// The maximum recursion depth of a match. A pattern that needs more is rejected.
 const DEPTH_MAX: usize = 200;
+
+/// One step reads this many bytes of a set, such as `[a-z]`.
+const SET_BYTES_PER_STEP: usize = 16;
 
 /// The reason why a match was aborted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,14 +52,15 @@ pub(super) struct Matcher<'a> {
     captures: Vec<Open>,
     steps_left: u64,
     depth: usize,
+    level: &'a Behaviour,
 }
 
 type Matched = Result<Option<usize>, Failure>;
 
 impl<'a> Matcher<'a> {
     /// Creates a matcher that may take at most `steps` steps.
-    pub(super) fn new(subject: &'a [u8], pattern: &'a [u8], steps: u64) -> Self {
-        Self { subject, pattern, captures: Vec::new(), steps_left: steps, depth: 0 }
+    pub(super) fn new(subject: &'a [u8], pattern: &'a [u8], steps: u64, level: &'a Behaviour) -> Self {
+        Self { subject, pattern, captures: Vec::new(), steps_left: steps, depth: 0, level }
     }
 
     /// The number of steps that remain.
@@ -91,6 +97,13 @@ impl<'a> Matcher<'a> {
     fn step(&mut self) -> Result<(), Failure> {
         self.steps_left = self.steps_left.checked_sub(1).ok_or(Failure::TooLong)?;
         Ok(())
+    }
+
+    /// Takes the steps for reading `len` bytes of a set. If none remain, the next [`Self::step`] fails.
+    fn read_set(&mut self, len: usize) {
+        if self.level.charges_actual_lua_work {
+            self.steps_left = self.steps_left.saturating_sub((len / SET_BYTES_PER_STEP) as u64);
+        }
     }
 
     fn do_match(&mut self, s: usize, p: usize) -> Matched {
@@ -166,7 +179,14 @@ impl<'a> Matcher<'a> {
     }
 
     /// The end of the character class that starts at `p`.
-    fn class_end(&self, mut p: usize) -> Result<usize, Failure> {
+    fn class_end(&mut self, p: usize) -> Result<usize, Failure> {
+        let end = self.find_class_end(p);
+        // A set without an end is read up to the end of the pattern.
+        self.read_set(end.as_ref().map_or(self.pattern.len(), |end| *end) - p);
+        end
+    }
+
+    fn find_class_end(&self, mut p: usize) -> Result<usize, Failure> {
         let code = self.pattern[p];
         p += 1;
         match code {
@@ -194,7 +214,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn single(&self, s: usize, p: usize, end: usize) -> bool {
+    fn single(&mut self, s: usize, p: usize, end: usize) -> bool {
         let Some(&byte) = self.subject.get(s) else { return false };
         match self.pattern[p] {
             b'.' => true,
@@ -205,7 +225,9 @@ impl<'a> Matcher<'a> {
     }
 
     /// Whether a byte is in the set between `[` at `p` and `]` at `end`.
-    fn in_set(&self, byte: u8, mut p: usize, end: usize) -> bool {
+    fn in_set(&mut self, byte: u8, mut p: usize, end: usize) -> bool {
+        self.read_set(end - p);
+
         let mut wanted = true;
         if self.pattern[p + 1] == b'^' {
             wanted = false;
@@ -314,9 +336,16 @@ impl<'a> Matcher<'a> {
         let index = usize::from(digit).checked_sub(usize::from(b'1')).ok_or(invalid.clone())?;
         let capture = *self.captures.get(index).ok_or(invalid.clone())?;
         let Length::Closed(len) = capture.len else { return Err(invalid) };
-        self.steps_left = self.steps_left.saturating_sub(len as u64 / 8);
         let captured = &self.subject[capture.start..capture.start + len];
-        Ok(self.subject[s..].starts_with(captured).then_some(s + len))
+        let rest = &self.subject[s..];
+
+        let compared = match self.level.charges_actual_lua_work {
+            true if rest.len() < len => 0,
+            true => captured.iter().zip(rest).take_while(|(a, b)| a == b).count(),
+            false => len,
+        };
+        self.steps_left = self.steps_left.saturating_sub(compared as u64 / 8);
+        Ok(rest.starts_with(captured).then_some(s + len))
     }
 }
 
@@ -340,6 +369,8 @@ fn in_class(byte: u8, class: u8) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use quorate_data::level::{NEWEST, behaviour};
+
     use super::*;
 
     /// The first match and its captures.
@@ -348,7 +379,7 @@ mod tests {
             Some(rest) => (true, rest),
             None => (false, pattern),
         };
-        let mut matcher = Matcher::new(subject.as_bytes(), pattern.as_bytes(), 100_000);
+        let mut matcher = Matcher::new(subject.as_bytes(), pattern.as_bytes(), 100_000, behaviour(NEWEST));
         for start in 0..=subject.len() {
             if let Some(end) = matcher.match_at(start).unwrap() {
                 return Some((start..end, matcher.captures(start..end).unwrap()));
@@ -392,7 +423,7 @@ mod tests {
     fn malformed_patterns_are_rejected() {
         for pattern in ["%", "[a", "[^", "(", "(()", ")", "%1", "%b", "%bx", "%f", "(a*(", "[%", "[%]", "%0"]
         {
-            let mut matcher = Matcher::new(b"aaaa", pattern.as_bytes(), 1000);
+            let mut matcher = Matcher::new(b"aaaa", pattern.as_bytes(), 1000, behaviour(NEWEST));
             let refused = match matcher.match_at(0) {
                 Ok(Some(end)) => matcher.captures(0..end).is_err(),
                 Ok(None) => false,
@@ -406,10 +437,10 @@ mod tests {
     fn runaway_backtracking_hits_the_step_limit() {
         let subject = "a".repeat(40);
         let pattern = format!("{}b", "a*".repeat(30));
-        let mut matcher = Matcher::new(subject.as_bytes(), pattern.as_bytes(), 1_000_000);
+        let mut matcher = Matcher::new(subject.as_bytes(), pattern.as_bytes(), 1_000_000, behaviour(NEWEST));
         assert_eq!(matcher.match_at(0), Err(Failure::TooLong));
         let deep = "a?".repeat(1000);
-        let mut matcher = Matcher::new(subject.as_bytes(), deep.as_bytes(), 1_000_000);
+        let mut matcher = Matcher::new(subject.as_bytes(), deep.as_bytes(), 1_000_000, behaviour(NEWEST));
         assert!(matcher.match_at(0).is_ok() || matcher.match_at(0).is_err());
     }
 }

@@ -3,11 +3,11 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use mlua::{Lua, MultiValue, Table, Value};
+use mlua::{Function, Lua, MultiValue, Table, Value};
 
 use super::output::Output;
 use super::pattern::{Capture, Failure, Matcher};
-use super::{number_arg, string_arg, type_name};
+use super::{PARSE_CALL_STEPS, number_arg, string_arg, type_name};
 use crate::args::function;
 use crate::budget::SharedState;
 use crate::errors::error_here;
@@ -23,7 +23,11 @@ pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua:
     let state = shared.clone();
     table.set("match", function(lua, move |lua, args: MultiValue| find(lua, &args, false, &state))?)?;
     let state = shared.clone();
-    let gmatch = function(lua, move |lua, args: MultiValue| gmatch(lua, &args, &state))?;
+    let gmatch = if shared.level.keeps_iterators_in_lua {
+        gmatch_in_lua(lua, state)?
+    } else {
+        function(lua, move |lua, args: MultiValue| gmatch_in_rust(lua, &args, &state))?
+    };
     table.set("gfind", gmatch.clone())?;
     table.set("gmatch", gmatch)?;
     let state = shared.clone();
@@ -40,7 +44,7 @@ fn matching<'a, R>(
     run: impl FnOnce(&mut Matcher<'a>) -> Result<R, Failure>,
 ) -> mlua::Result<R> {
     let steps = shared.remaining();
-    let mut matcher = Matcher::new(subject, pattern, steps);
+    let mut matcher = Matcher::new(subject, pattern, steps, shared.level);
     let result = run(&mut matcher);
     shared.charge(steps - matcher.steps_left())?;
     match result {
@@ -73,9 +77,8 @@ fn find(lua: &Lua, args: &MultiValue, positions: bool, shared: &SharedState) -> 
         value => start_of(number_arg(lua, value, 3, name)?, subject.len()),
     };
     let plain = args.get(3).is_some_and(|value| !matches!(value, Value::Nil | Value::Boolean(false)));
-    if positions && (plain || !pattern.iter().any(|byte| b"^$*+?.([%-".contains(byte))) {
-        shared.charge((subject.len() - start) as u64 / 4)?;
-        let found = find_plain(&subject[start..], &pattern).map(|at| start + at);
+    if positions && (plain || is_plain(&pattern, shared)?) {
+        let found = find_plain(&subject[start..], &pattern, shared)?.map(|at| start + at);
         return Ok(match found {
             Some(at) => MultiValue::from_iter([
                 Value::Number((at + 1) as f64),
@@ -112,11 +115,25 @@ fn find(lua: &Lua, args: &MultiValue, positions: bool, shared: &SharedState) -> 
     Ok(MultiValue::from_vec(values))
 }
 
-fn find_plain(text: &[u8], wanted: &[u8]) -> Option<usize> {
-    if wanted.is_empty() {
-        return Some(0);
+/// Whether a pattern has no special characters. The search for such a pattern pays for its length.
+fn is_plain(pattern: &[u8], shared: &SharedState) -> mlua::Result<bool> {
+    let Some(read) = pattern.iter().position(|byte| b"^$*+?.([%-".contains(byte)) else { return Ok(true) };
+    shared.charge_actual(read as u64 / 2).map(|()| false)
+}
+
+/// The offset of `wanted` in `text`. The search takes linear time, so it can be charged afterwards.
+fn find_plain(text: &[u8], wanted: &[u8], shared: &SharedState) -> mlua::Result<Option<usize>> {
+    if !shared.level.charges_actual_lua_work {
+        shared.charge(text.len() as u64 / 4)?;
+        return Ok(memchr::memmem::find(text, wanted));
     }
-    memchr::memmem::find(text, wanted)
+
+    let found = memchr::memmem::find(text, wanted);
+    // A search for several bytes may have to compare them at every other position.
+    let bytes_per_step = if wanted.len() == 1 { 64 } else { 4 };
+    let skipped = found.unwrap_or(text.len());
+    shared.charge(PARSE_CALL_STEPS + wanted.len() as u64 / 2 + skipped as u64 / bytes_per_step)?;
+    Ok(found)
 }
 
 fn unanchored(pattern: &[u8]) -> (bool, &[u8]) {
@@ -126,29 +143,56 @@ fn unanchored(pattern: &[u8]) -> (bool, &[u8]) {
     }
 }
 
-fn gmatch(lua: &Lua, args: &MultiValue, shared: &Rc<SharedState>) -> mlua::Result<Value> {
-    let subject = string_arg(lua, args.front(), 1, "gmatch")?;
-    let pattern = string_arg(lua, args.get(1), 2, "gmatch")?;
-    let (shared, next) = (shared.clone(), Cell::new(0));
-    let step = lua.create_function(move |lua, ()| {
-        let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
-        let start = next.get();
-        let found = matching(lua, &shared, &subject, &pattern, |matcher| {
-            for s in start..=subject.len() {
-                if let Some(end) = matcher.match_at(s)? {
-                    return Ok(Some((s, end, matcher.captures(s..end)?)));
-                }
-            }
-            Ok(None)
-        })?;
-        let Some((s, end, captures)) = found else {
-            next.set(subject.len() + 1);
-            return Ok(MultiValue::from_iter([Value::Nil]));
-        };
-        next.set(if end == s { end + 1 } else { end });
-        captures.iter().map(|capture| value_of(lua, &subject, capture)).collect()
-    })?;
+/// Creates `gmatch` from `gmatch.lua`.
+fn gmatch_in_lua(lua: &Lua, shared: Rc<SharedState>) -> mlua::Result<Function> {
+    let check_arguments = function(lua, |lua, args: MultiValue| gmatch_arguments(lua, &args))?;
+    let step = move |lua: &Lua, (subject, pattern, start): (mlua::String, mlua::String, usize)| {
+        let start = Cell::new(start);
+        let captures = next_match(lua, &shared, &subject, &pattern, &start)?;
+        Ok((start.get() as f64, captures))
+    };
+    // Errors name the script's line, because they skip the frames of the prelude.
+    let chunk = lua.load(include_str!("gmatch.lua")).set_name("=prelude");
+    chunk.call((check_arguments, lua.create_function(step)?))
+}
+
+/// `gmatch` below cluster version 9.
+fn gmatch_in_rust(lua: &Lua, args: &MultiValue, shared: &Rc<SharedState>) -> mlua::Result<Value> {
+    let (subject, pattern) = gmatch_arguments(lua, args)?;
+    let (shared, start) = (shared.clone(), Cell::new(0));
+    let step = lua.create_function(move |lua, ()| next_match(lua, &shared, &subject, &pattern, &start))?;
     Ok(Value::Function(step))
+}
+
+/// The subject and the pattern.
+fn gmatch_arguments(lua: &Lua, args: &MultiValue) -> mlua::Result<(mlua::String, mlua::String)> {
+    Ok((string_arg(lua, args.front(), 1, "gmatch")?, string_arg(lua, args.get(1), 2, "gmatch")?))
+}
+
+/// One step of `gmatch`. Advances `start`, and returns the captures or nil.
+fn next_match(
+    lua: &Lua,
+    shared: &SharedState,
+    subject: &mlua::String,
+    pattern: &mlua::String,
+    start: &Cell<usize>,
+) -> mlua::Result<MultiValue> {
+    let (subject, pattern) = (subject.as_bytes(), pattern.as_bytes());
+    let found = matching(lua, shared, &subject, &pattern, |matcher| {
+        for s in start.get()..=subject.len() {
+            if let Some(end) = matcher.match_at(s)? {
+                return Ok(Some((s, end, matcher.captures(s..end)?)));
+            }
+        }
+        Ok(None)
+    })?;
+    let Some((s, end, captures)) = found else {
+        start.set(subject.len() + 1);
+        return Ok(MultiValue::from_iter([Value::Nil]));
+    };
+
+    start.set(if end == s { end + 1 } else { end });
+    captures.iter().map(|capture| value_of(lua, &subject, capture)).collect()
 }
 
 fn gsub(
@@ -176,36 +220,42 @@ fn gsub(
     drop(args);
     let Some(_level) = shared.nest() else { return Err(error_here(lua, "C stack overflow")) };
     let (anchored, pattern) = unanchored(&pattern);
-    let (mut out, mut s, mut count) = (Output::new(memory), 0, 0.0);
-    while count < max {
-        let found = matching(lua, shared, &subject, pattern, |matcher| match matcher.match_at(s)? {
-            Some(end) => Ok(Some((end, matcher.captures(s..end)?))),
-            None => Ok(None),
-        })?;
-        match found {
-            Some((end, captures)) => {
-                count += 1.0;
-                replace(lua, &mut out, &subject, s..end, &captures, &replacement)?;
-                if end > s {
-                    s = end;
-                } else {
+
+    let mut out = Output::new(memory);
+    let mut count = 0.0;
+    out.fill(shared, |out| {
+        let mut s = 0;
+        while count < max {
+            let found = matching(lua, shared, &subject, pattern, |matcher| match matcher.match_at(s)? {
+                Some(end) => Ok(Some((end, matcher.captures(s..end)?))),
+                None => Ok(None),
+            })?;
+            match found {
+                Some((end, captures)) => {
+                    count += 1.0;
+                    replace(lua, out, &subject, s..end, &captures, &replacement, shared)?;
+                    if end > s {
+                        s = end;
+                    } else {
+                        out.extend(subject.get(s..=s).unwrap_or_default());
+                        s += 1;
+                    }
+                }
+                None => {
                     out.extend(subject.get(s..=s).unwrap_or_default());
                     s += 1;
                 }
             }
-            None => {
-                out.extend(subject.get(s..=s).unwrap_or_default());
-                s += 1;
+            if s > subject.len() || anchored {
+                break;
+            }
+            if out.len() > RESULT_BYTES_MAX {
+                return Err(error_here(lua, "resulting string too large"));
             }
         }
-        if s > subject.len() || anchored {
-            break;
-        }
-        if out.len() > RESULT_BYTES_MAX {
-            return Err(error_here(lua, "resulting string too large"));
-        }
-    }
-    out.extend(subject.get(s..).unwrap_or_default());
+        out.extend(subject.get(s..).unwrap_or_default());
+        Ok(())
+    })?;
     shared.charge(out.len() as u64 / 8)?;
     Ok((out.to_lua(lua)?, count))
 }
@@ -218,9 +268,15 @@ fn replace(
     whole: std::ops::Range<usize>,
     captures: &[Capture],
     replacement: &Value,
+    shared: &SharedState,
 ) -> mlua::Result<()> {
     let value = match replacement {
-        Value::String(text) => return expand(lua, out, subject, whole, captures, &text.as_bytes()),
+        Value::String(text) => {
+            // It is read for each match, even if it expands to nothing.
+            let text = text.as_bytes();
+            shared.charge_actual(text.len() as u64 / 8)?;
+            return expand(lua, out, subject, whole, captures, &text);
+        }
         Value::Table(table) => table.get::<Value>(value_of(lua, subject, &captures[0])?)?,
         Value::Function(function) => {
             let args: MultiValue = captures

@@ -4,7 +4,9 @@ use std::rc::Rc;
 
 use mlua::{Lua, MultiValue, Table, Value};
 
-use super::{number_arg, output::Output, string_arg};
+use super::{
+    PARSE_CALL_STEPS, PARSED_VALUE_STEPS, charge_string_arg, number_arg, output::Output, string_arg,
+};
 use crate::{args::function, budget::SharedState, errors::error_here};
 
 /// The maximum size of an integer, in bytes.
@@ -26,7 +28,8 @@ pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua:
     table.set("pack", function(lua, move |lua, args: MultiValue| pack(lua, &args, &state, memory))?)?;
     let state = shared.clone();
     table.set("unpack", function(lua, move |lua, args: MultiValue| unpack(lua, args, &state))?)?;
-    table.set("size", function(lua, |lua, args: MultiValue| size(lua, &args))?)?;
+    let state = shared.clone();
+    table.set("size", function(lua, move |lua, args: MultiValue| size(lua, &args, &state))?)?;
     Ok(table)
 }
 
@@ -132,17 +135,36 @@ impl<'a> Format<'a> {
 fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState, memory: usize) -> mlua::Result<mlua::String> {
     let text = string_arg(lua, args.front(), 1, "pack")?;
     let text = text.as_bytes();
-    let mut format = Format::new(lua, &text, "pack");
+    shared.charge_actual(text.len() as u64)?;
+
     let mut out = Output::new(memory);
+    out.fill(shared, |out| put_items(lua, out, &text, args, shared))?;
+    shared.charge(out.len() as u64 / 8)?;
+    out.to_lua(lua)
+}
+
+/// Appends the arguments after the first one, in the format `text`.
+fn put_items(
+    lua: &Lua,
+    out: &mut Output,
+    text: &[u8],
+    args: &MultiValue,
+    shared: &SharedState,
+) -> mlua::Result<()> {
+    let mut format = Format::new(lua, text, "pack");
     let mut n = 1;
     while let Some((item, padding)) = format.next(out.len())? {
         (0..padding).for_each(|_| out.push(0));
         let value = args.get(n).or((n == args.len()).then_some(&Value::Nil));
         n += usize::from(!matches!(item, Item::Padding));
+        if matches!(item, Item::Int { .. } | Item::Float | Item::Double) {
+            charge_string_arg(value, shared)?;
+        }
+
         match item {
             Item::Int { bytes, .. } => {
                 let x = number_arg(lua, value, n, "pack")?;
-                put_int(&mut out, int_of(x), bytes, format.little);
+                put_int(out, int_of(x), bytes, format.little);
             }
             Item::Float => {
                 let x = number_arg(lua, value, n, "pack")? as f32;
@@ -171,8 +193,7 @@ fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState, memory: usize) -> ml
             return Err(error_here(lua, "the result is too large"));
         }
     }
-    shared.charge(out.len() as u64 / 8)?;
-    out.to_lua(lua)
+    Ok(())
 }
 
 /// Converts a number like a C cast, covering both the signed and the unsigned 64-bit range.
@@ -203,7 +224,13 @@ fn unpack(lua: &Lua, mut args: MultiValue, shared: &SharedState) -> mlua::Result
         return Err(error_here(lua, "bad argument #3 to 'unpack' (offset must be 1 or greater)"));
     }
     args.truncate(3);
-    shared.charge(text.len() as u64 + data.len() as u64 / 8)?;
+
+    let in_advance = match shared.level.charges_actual_lua_work {
+        true => PARSE_CALL_STEPS,
+        false => data.len() as u64 / 8,
+    };
+    shared.charge(text.len() as u64 + in_advance)?;
+
     let mut format = Format::new(lua, &text, "unpack");
     let mut at = start as usize - 1;
     let mut values: Vec<Value> = Vec::new();
@@ -237,7 +264,10 @@ fn unpack(lua: &Lua, mut args: MultiValue, shared: &SharedState) -> mlua::Result
             Item::Zero => {
                 let rest = data.get(here..).ok_or_else(short)?;
                 let len = rest.iter().position(|byte| *byte == 0);
-                let len = len.ok_or_else(|| error_here(lua, "unfinished string in data"))?;
+                let Some(len) = len else {
+                    shared.charge_actual(rest.len() as u64 / 8)?;
+                    return Err(error_here(lua, "unfinished string in data"));
+                };
                 values.push(Value::String(lua.create_string(&take(len + 1)?[..len])?));
             }
             Item::Chars(0) => {
@@ -250,8 +280,10 @@ fn unpack(lua: &Lua, mut args: MultiValue, shared: &SharedState) -> mlua::Result
             Item::Chars(len) => values.push(Value::String(lua.create_string(take(len)?)?)),
             Item::Padding => {
                 take(1)?;
+                continue;
             }
         }
+        shared.charge_actual(PARSED_VALUE_STEPS + (at - here) as u64 / 8)?;
     }
     values.push(Value::Number(at as f64 + 1.0));
     Ok(MultiValue::from_vec(values))
@@ -271,9 +303,10 @@ fn take_int(bytes: &[u8], signed: bool, little: bool) -> f64 {
     ((n << unused) as i64 >> unused) as f64
 }
 
-fn size(lua: &Lua, args: &MultiValue) -> mlua::Result<f64> {
+fn size(lua: &Lua, args: &MultiValue, shared: &SharedState) -> mlua::Result<f64> {
     let text = string_arg(lua, args.front(), 1, "size")?;
     let text = text.as_bytes();
+    shared.charge_actual(text.len() as u64)?;
     let mut format = Format::new(lua, &text, "size");
     let mut total = 0_usize;
     while let Some((item, padding)) = format.next(total)? {

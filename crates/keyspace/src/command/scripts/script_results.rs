@@ -3,18 +3,22 @@
 use quorate_data::error::CommandError;
 use quorate_data::level::Behaviour;
 use quorate_script::mlua::{self, Table, Value};
-use quorate_script::{ScriptValue, is_array, ordered_len};
+use quorate_script::{ScriptValue, is_array, ordered_len, table_slots};
 
 use crate::command::reply::Reply;
 
 /// Deepest nesting of a result.
 const DEPTH_MAX: usize = 500;
 
+/// The most slots that the maps and sets of a result may have beyond what their elements need. A table keeps
+/// its slots when it is emptied, and a result can contain it any number of times.
+const SPARE_SLOTS_MAX: usize = 1 << 26;
+
 /// Writes the result of a script as a reply. With `resp3` (after `redis.setresp(3)`) a boolean stays a
 /// boolean; otherwise it becomes 1 or null.
 ///
 /// # Errors
-/// If Lua runs out of memory. Part of the reply may have been written.
+/// If Lua runs out of memory, or a map or a set is refused. Part of the reply may have been written.
 pub(crate) fn to_reply(
     value: ScriptValue<'_>,
     resp3: bool,
@@ -29,6 +33,7 @@ pub(crate) fn to_reply(
             stops_at_limit: level.measures_contents,
             skips_markers_of_arrays: level.charges_commands,
             has_whole_doubles: level.converts_numbers_as_redis,
+            spare_slots: 0,
             reply,
         }
         .put(value, 0)?,
@@ -46,6 +51,8 @@ struct Writer<'a, 'b> {
     /// `mlua` presents a whole number as an integer. The released cluster versions do not take that for a
     /// double.
     has_whole_doubles: bool,
+    /// What counts towards [`SPARE_SLOTS_MAX`] so far.
+    spare_slots: usize,
     reply: &'a mut Reply<'b>,
 }
 
@@ -120,6 +127,11 @@ impl Writer<'_, '_> {
     /// Writes a map, or its keys as a set.
     fn put_pairs(&mut self, table: &Table, is_map: bool, depth: usize) -> mlua::Result<()> {
         let len = ordered_len(table, self.level)?;
+        self.spare_slots += table_slots(table).saturating_sub(4 * (len + 1));
+        if self.level.charges_actual_lua_work && self.spare_slots > SPARE_SLOTS_MAX {
+            return Err(mlua::Error::runtime("the result has too many tables that were emptied"));
+        }
+
         if is_map {
             self.reply.map(len);
         } else {

@@ -8,7 +8,7 @@ use crate::{
     args::function,
     budget::SharedState,
     errors::error_here,
-    libraries::{number_arg, string_arg},
+    libraries::{charge_string_arg, number_arg, string_arg},
 };
 
 /// The maximum nesting depth. A script can lower it. A higher setting has no effect, because deeper nesting
@@ -186,6 +186,7 @@ pub(super) fn add_functions(lua: &Lua, table: &Table, store: &Rc<Store>) -> mlua
             if args.len() > args_max {
                 return Err(call.bad_argument(args_max + 1, "found too many arguments"));
             }
+            args.iter().try_for_each(|value| charge_string_arg(Some(value), &store.shared))?;
             store.update(|settings| handler(&mut call, settings))?;
             Ok(call.results)
         })?;
