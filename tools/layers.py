@@ -13,7 +13,8 @@ LAYERS = {
     "admin": ["auth history pacing status traces", "metrics", "dashboard", "http"],
     "cluster": [
         "config failure_detector placement",
-        "hanging_disk health hot_keys membership monitoring one_way_partition redundancy regions shards timelines upgrade",
+        "hanging_disk health hot_keys log_versions membership monitoring one_way_partition redundancy "
+        "regions shards timelines upgrade",
         "disk_space start",
     ],
     "keyspace": ["state", "command", "entry", "psync restore", "lost_writes regions"],

@@ -144,3 +144,16 @@ def test_a_capture_records_the_keys_that_expire_during_the_load(make_cluster, tm
     node.call("SET", "user:new", 1)
     # Each old key has three entries: set, expire and expired.
     assert [node.call("XLEN", stream) for stream in streams] == [3 * 40 + 1] * len(streams)
+
+
+def test_a_load_above_maxmemory_stops_and_evicts_nothing(waiting, tmp_path):
+    eventually(lambda: not waiting.status().get("slots-to-move"), "the shards are back")
+    chunks = (tmp_path / "keys").read_bytes()
+    waiting.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", 1)
+    with waiting.open_socket(60) as loader:
+        loader.sendall(chunks)
+        assert any(reply.startswith(b"-OOM") for reply in read_replies(loader, chunks))
+
+    waiting.call("CONFIG", "SET", "maxmemory", 0)
+    assert load(waiting, chunks) == 1
+    assert waiting.call("MGET", "balance", "name") == [b"100", b"first"]

@@ -6,7 +6,7 @@ import time
 
 import pytest
 from support.cluster import Cluster, eventually
-from support.resp_client import ErrorReply
+from support.resp_client import ErrorReply, encode
 
 UNBLOCKED = "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)"
 
@@ -171,11 +171,25 @@ def client_id(node, command):
     return next(field[b"id"] for field in fields if field[b"cmd"] == command)
 
 
-def test_a_node_that_stops_tells_its_clients(cluster):
+def test_a_node_that_stops_disconnects_its_blocked_clients(cluster):
     node = cluster.others(cluster.leader())[0]
-    client = waits(node, "BLPOP", "queue", 0)
+    worker = node.connect(timeout=30)
+    worker.call("INCR", "started")
+    worker.send("BLPOP", "queue", 0)
+    pipelined = node.connect(timeout=30)
+    pipelined.sock.sendall(encode("INCR", "sent") + encode("BLPOP", "queue", 0))
+    watching = node.connect(timeout=30)
+    watching.call("WATCH", "balance")
+    watching.send("BLPOP", "queue", 0)
+    waiting(node, 3)
     node.terminate()
-    assert str(client.receive()) == UNBLOCKED
+    # An error reply would end a worker of Celery or RQ.
+    with pytest.raises(ConnectionError):
+        worker.receive()
+    # Without the reply, a library would repeat the INCR.
+    assert [pipelined.receive(), str(pipelined.receive())] == [1, UNBLOCKED]
+    # After a silent reconnect, a library would send EXEC without its WATCH.
+    assert str(watching.receive()) == UNBLOCKED
     other = cluster.running[0]
     assert other.call("RPUSH", "queue", "x") == 1
     assert other.call("LPOP", "queue") == b"x"

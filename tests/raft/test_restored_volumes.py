@@ -4,11 +4,11 @@ import re
 import shutil
 
 import pytest
-from support.backups import run
+from support.backups import run, ship, warnings
 from support.cluster import eventually
 from support.disk_faults import DiskFault
 from support.injection import require_bug
-from support.shards import groups
+from support.shards import groups, rows
 from support.volumes import revert, start, write
 from test_identity import ends
 
@@ -100,6 +100,39 @@ def test_a_restored_host_of_a_spread_shard_is_reported_until_the_file_is_deleted
         return not warns(first, "has lost acknowledged writes")
 
     eventually(is_dismissed, "the warning ends with its file")
+
+
+@pytest.mark.extended
+def test_a_restored_host_gets_the_users_by_itself_and_its_slots_by_a_recovery(spread, tmp_path):
+    first, second = spread
+    restored, other = sorted(rows(first), key=lambda row: row["nodes"] != [2])
+    first.call("ACL", "SETUSER", "app", "on")
+    first.call("QUORATE", "SLOTS", "MOVE", "0-16383", "TO", other["shard"])
+    eventually(lambda: first.status()["slots-to-move"] == 0, "the slots have moved")
+    location = tmp_path / "backups"
+    location.mkdir()
+    first.call("CONFIG", "SET", "backup-to", str(location))
+    ship(first, second)
+
+    # A running node would refuse the short copy of log 0.
+    first.kill()
+    revert(second)
+    first.launch()
+    second.launch()
+
+    def lacks_only_slots():
+        both = warnings(first) + warnings(second)
+        return both.count(f"log {restored['log']} has lost a change of its slots") == 2 and "has other users" not in both
+
+    eventually(lacks_only_slots, "the nodes warn of the slots, and the users are repaired", timeout=90)
+    eventually(lambda: all(node.status()["backups-complete-ms"] is None for node in spread), "no time is restorable")
+
+    assert first.call("QUORATE", "RECOVER", "ACCEPT-LOSS") == []
+    eventually(lambda: not warns(first, "has lost a change"), "the warning ends")
+    assert first.call("DBSIZE") == 220
+    ship(first, second)
+    code, text = run("restore", location, "--cluster", first.call("QUORATE", "BACKUP", "CLUSTER").decode())
+    assert code == 0, text
 
 
 @pytest.mark.parametrize("bug", [None, "SeenEntryForgotten"])

@@ -342,3 +342,58 @@ def test_documents_and_filters_merge_after_a_partition(region):
     for node in (east, west):
         assert node.call("JSON.GET", "cart", "$.*") == b"[2,1,1]"
         assert node.call("BF.MEXISTS", "visitors", "east", "west") == [1, 1]
+
+
+@pytest.mark.extended
+def test_a_blocked_command_fails_while_its_home_hangs(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    with west.connect(timeout=120) as worker:
+        worker.send("BLPOP", "home:jobs", 0)
+        eventually(lambda: has_blocked_pop(east), "the home has the command")
+        east.stop()
+        assert worker.receive().code == "UNKNOWN"
+        east.cont()
+
+
+@pytest.mark.extended
+def test_a_home_node_that_stops_disconnects_the_blocked_clients_of_other_regions(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    with west.connect(timeout=60) as worker:
+        worker.send("BLPOP", "home:jobs", 0)
+        eventually(lambda: has_blocked_pop(east), "the home has the command")
+        east.terminate()
+        with pytest.raises(ConnectionError):
+            worker.receive()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("takes_over", [False, True])
+def test_the_home_pops_nothing_for_the_clients_of_a_lost_region(region, takes_over):
+    east, west = region("east"), region("west")
+    group(east, west)
+    with west.connect(timeout=60) as worker:
+        worker.send("BLPOP", "home:jobs", 0)
+        eventually(lambda: has_blocked_pop(east), "the home has the command")
+        west.stop()
+        if takes_over:
+            order(east, "TAKEOVER", "west")
+        eventually(lambda: not has_blocked_pop(east), "the home has unblocked it")
+        assert east.call("RPUSH", "home:jobs", "job") == 1
+        assert east.call("LRANGE", "home:jobs", 0, -1) == [b"job"]
+        west.cont()
+
+
+@pytest.mark.extended
+def test_a_takeover_flushes_client_side_caches(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    order(east, "WRITERS", "west:", "west")
+    with east.connect(timeout=60) as listener, east.connect(timeout=60) as cache:
+        cache.call("CLIENT", "TRACKING", "on", "REDIRECT", listener.call("CLIENT", "ID"))
+        listener.call("SUBSCRIBE", "__redis__:invalidate")
+        cache.call("GET", "west:price")
+        west.kill()
+        order(east, "TAKEOVER", "west")
+        assert listener.receive()[2] is None

@@ -68,8 +68,8 @@ def test_logs_close_while_clients_write_and_open_again_after_a_rolling_restart(m
         assert node.call("LOCK", f"{{{key}}}lock", 1) > token
         node.call("RPUSH", f"{{{key}}}list", "x")
         assert one.receive()[1] == b"x"
-        with pytest.raises(ErrorReply, match="UNBLOCKED"):
-            raise several.receive()
+        with pytest.raises(ConnectionError):
+            several.receive()
         with pytest.raises(ErrorReply, match="TOOOLD.*logs were closed"):
             node.call("QUORATE", "AT", moment, "GET", key)
         eventually(lambda: not list(node.folder.glob("shards/*/snapshots/*")), "the files of the closed logs are deleted", timeout=60)

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 import redis
-from support.backups import ship
+from support.backups import run, ship, warnings
 from support.cluster import eventually
 from support.command_line import quorate
 from support.endpoints import http
@@ -165,6 +165,69 @@ def test_the_directories_of_one_group_make_a_new_cluster_without_the_other(six, 
 
 
 @pytest.mark.extended
+def test_the_keys_of_a_given_up_group_are_read_from_its_directories(six, tmp_path):
+    log, _, _ = losable(six)
+    hosts = groups(six.nodes[0])
+    kept = keys_outside(six.nodes[0], log)
+    node, _, survivor = (six.node(n) for n in hosts[3 - log])
+    folders = [six.node(n).folder for n in hosts[log]]
+    for number in hosts[log]:
+        six.node(number).kill()
+    node.call("QUORATE", "RECOVER", "ACCEPT-LOSS", *hosts[log], timeout=90)
+    assert sorted(node.call("KEYS", "*")) == kept
+
+    into = ["--into", f"127.0.0.1:{node.port}", "--match", "*"]
+    lost = [key for key in KEYS if key.encode() not in kept]
+    for sources in (folders[:1], folders):
+        node.call("DEL", *lost)
+        assert "--partial" in quorate("restore", *sources, *into, code=1)
+        assert sorted(node.call("KEYS", "*")) == kept
+        code, text = run("restore", *sources, *into, "--partial")
+        assert code == 0 and f"no directory has a copy of shard {3 - log}" in text, text
+        assert node.call("MGET", *KEYS) == [key.encode() for key in KEYS]
+
+    survivor.kill()
+    for options in ([], into, [*into, "--partial"]):
+        assert "left behind" in quorate("restore", *folders, survivor.folder, *options, code=1)
+    recover = ["recover", "--data-dir", *folders, survivor.folder]
+    assert "EARLIER TIMELINE" in quorate(*recover)
+    assert "left behind" in quorate(*recover, "--accept-loss", "--yes", "--into", tmp_path / "new", code=1)
+
+
+@pytest.mark.extended
+def test_an_old_copy_of_one_group_cuts_the_other_only_after_a_confirmation(six, tmp_path):
+    first = six.nodes[0]
+    hosts = groups(first)
+    current, stale = (six.node(hosts[log][0]) for log in (1, 2))
+    stale.stop()
+    shutil.copytree(stale.folder, tmp_path / "stale")
+    stale.cont()
+    pairs = [word for key in KEYS for word in (key, "later")]
+    eventually(lambda: current.call("MSET", *pairs), "both logs have a write")
+    current.ask("SET", keys_outside(first, 2)[0], "last")
+    six.close()
+
+    recover = ["recover", "--data-dir", current.folder, tmp_path / "stale"]
+    accept = [*recover, "--accept-loss", "--into", tmp_path / "new"]
+    cut = "entries, which other shards do not reach"
+    assert cut not in quorate(*recover) and cut in quorate(*accept, code=1)
+    shard = json.loads(quorate(*accept, "--yes", "--json"))["shards"][1]
+    assert shard["kept"] < shard["last"]["index"]
+
+
+@pytest.mark.extended
+def test_status_warns_that_a_log_without_a_majority_stops_the_backups(six, tmp_path):
+    log, lost, rest = losable(six)
+    (tmp_path / "backups").mkdir()
+    rest[0].call("CONFIG", "SET", "backup-to", tmp_path / "backups")
+    ship(*six.nodes)
+    for node in lost:
+        node.kill()
+    text = f"log {log} does not answer, so the backups"
+    eventually(lambda: all(text in warnings(node) for node in rest), "every node warns", timeout=90)
+
+
+@pytest.mark.extended
 def test_a_new_node_is_no_copy_of_a_lost_group_and_backups_continue(six, tmp_path):
     log, _, _ = losable(six)
     hosts, kept = groups(six.nodes[0]), keys_outside(six.nodes[0], log)
@@ -286,3 +349,22 @@ def test_pipelines_over_groups_keep_replies_permissions_and_statistics(six):
     assert max(row["applied"] for row in rows(node)) - before < 8, "the pipeline is not executed run by run"
     statistics = node.call("INFO", "commandstats").decode()
     assert f"cmdstat_hset:calls={len(keys)}," in statistics and f"failed_calls={len(keys)}" in statistics
+
+
+@pytest.mark.extended
+def test_cancel_says_how_to_undo_a_move_between_groups(make_cluster):
+    settings = ["shards=2", "shard-placement=spread", "shard-groups=2", "replication-factor=1"]
+    node = make_cluster(settings).start(2).nodes[0]
+    eventually(lambda: sorted(groups(node)) == [1, 2] and node.status()["slots-to-move"] == 0, "two groups")
+    node.call("MSET", *(word for key in KEYS for word in (key, "x" * 10_000)))
+    node.call("CONFIG", "SET", "move-rate", "10kb")
+    node.call("QUORATE", "SLOTS", "MOVE", "0-6000", "TO", 1)
+    eventually(lambda: as_map(node.call("QUORATE", "REBALANCE", "STATUS"))["moves"], "the keys move")
+
+    with node.connect() as client:
+        (reply,) = client.pipeline([["QUORATE", "REBALANCE", "CANCEL"]])
+    assert "QUORATE SLOTS MOVE" in str(reply)
+    node.call("QUORATE", "SLOTS", "MOVE", "0-6000", "TO", 0)
+    node.call("CONFIG", "SET", "move-rate", "100mb")
+    eventually(lambda: node.status()["slots-to-move"] == 0, "the slots are back")
+    assert node.call("DBSIZE") == len(KEYS)

@@ -66,6 +66,22 @@ def test_a_script_lists_keys_without_their_values(pair):
     assert pair.node.call("EVAL", purge, 0, timeout=60) == [600, [f"{pair.away}huge".encode()]]
 
 
+@pytest.mark.extended
+def test_fetched_values_of_undeclared_keys_must_fit_into_the_request_limit(pair):
+    names = [f"{pair.away}text:{n}" for n in range(1, 201)]
+    pair.node.call("MSET", *(word for name in names for word in (name, "x" * 10_000)), timeout=60)
+    script = "for n = 1, 200 do redis.call('STRLEN', ARGV[1] .. n) end return redis.call('INCR', KEYS[1])"
+    counter, prefix = f"{pair.here}n", f"{pair.away}text:"
+
+    pair.node.call("CONFIG", "SET", "request-memory-max", "1mb")
+    try:
+        with pytest.raises(ErrorReply, match="must copy more keys"):
+            pair.node.call("EVAL", script, 1, counter, prefix, timeout=60)
+        assert pair.node.call("EVAL", script, 201, counter, *names, prefix, timeout=60) == 1
+    finally:
+        pair.node.call("CONFIG", "SET", "request-memory-max", 0)
+
+
 @pytest.mark.parametrize("value_max", ["0", "16kb"])
 def test_reads_of_quiet_keys_write_no_entry(pair, value_max):
     here, away = f"{pair.here}k", f"{pair.away}k"

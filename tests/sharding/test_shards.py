@@ -265,6 +265,20 @@ def test_any_number_follow_streams_of_several_shards_and_write_no_entries(sharde
         assert entries(node) - before < 300
 
 
+def test_pops_on_empty_keys_of_several_shards_write_no_entries(make_cluster):
+    node = make_cluster(["shards=4"]).start(1).nodes[0]
+    node.call("RPUSH", "{a}taken", "job")
+    for pop in "BRPOP a b c 0.001", "BZPOPMIN a b c 0.001", "BLMOVE b {a}taken LEFT LEFT 0.001":
+        before = entries(node)
+        assert [node.call(*pop.split()) for _ in range(20)] == [None] * 20
+        assert entries(node) - before < 20, pop
+
+    node.call("RPUSH", "c", "job")
+    node.call("CONFIG", "RESETSTAT")
+    assert node.call("BRPOP", "a", "b", "c", 1) == [b"c", b"job"]
+    assert node.info("commandstats")["cmdstat_brpop"].startswith("calls=1,")
+
+
 def test_each_of_many_readers_of_a_group_over_shards_gets_an_entry(make_cluster):
     node = make_cluster(["shards=4", "write-timeout=60000"]).start(1).nodes[0]
     for key in "abc":

@@ -186,6 +186,10 @@ pub struct Restore {
     )]
     pub(crate) pattern: Option<String>,
 
+    /// Accept data directories that lack shards, and restore the matching keys of all shards that they have
+    #[arg(long, requires = "into", help_heading = "Restoring keys")]
+    pub(crate) partial: bool,
+
     #[command(flatten)]
     pub(crate) read: ReadOptions,
 
@@ -246,7 +250,7 @@ pub struct Recover {
     )]
     pub node_id: Option<u64>,
 
-    /// Confirm --accept-loss without checking the node ID, and even if a shard has no copy
+    /// Confirm --accept-loss without checking the node ID, and even if a shard has no copy or is cut short
     #[arg(long, requires = "accept_loss", conflicts_with = "node_id")]
     pub yes: bool,
 

@@ -48,11 +48,17 @@ pub struct BackupStats {
     pub failures: u64,
     /// How often the backup chain was found broken.
     pub chain_breaks: u64,
-    /// The uploaded and the total bytes of the snapshot that is being uploaded.
+    /// The uploaded and the total bytes of the snapshot that is being uploaded. Both are 0 while it is taken.
     pub snapshot: Option<(u64, u64)>,
     /// The last shipped entry of each shard. `None` while the log of that shard waits for a new base backup.
     pub(crate) shipped: Vec<Option<u64>>,
     pub(crate) warnings: BTreeMap<WarningKind, String>,
+    /// When the complete chain last got a log file, or came to cover a later time without one.
+    pub(crate) saved_at: Option<Instant>,
+    /// When `snapshot` last advanced.
+    pub(crate) uploaded_at: Option<Instant>,
+    /// An abandoned shipper still waits for the location, so no other one can start.
+    pub(crate) is_blocked: bool,
     /// When the shipper last began a round. `None` if none runs.
     active_at: Option<Instant>,
 }
@@ -63,6 +69,19 @@ impl BackupStats {
     #[must_use]
     pub fn is_short_of_space(&self) -> bool {
         self.warnings.contains_key(&WarningKind::Space)
+    }
+
+    /// These statistics, without a claim that a time before `from_ms` can be restored.
+    #[must_use]
+    pub fn restorable_from(mut self, from_ms: u64) -> Self {
+        if self.complete_ms.unwrap_or(0) < from_ms {
+            self.complete_ms = None;
+            self.window = None;
+        }
+        if let Some(window) = &mut self.window {
+            window.since_ms = window.since_ms.max(from_ms);
+        }
+        self
     }
 
     /// The warning for a shipper that has been waiting for long, if it has.
@@ -105,7 +124,7 @@ impl Progress {
     }
 
     /// Discards all later changes through this handle. What an abandoned shipper reports is about another
-    /// location.
+    /// location, or outdated.
     pub(crate) fn detach(&self) {
         // The lock orders this with the changes.
         self.update(|_| self.is_detached.store(true, Ordering::Relaxed));
@@ -118,6 +137,14 @@ impl Progress {
     /// Records that the shipper is not stalled.
     pub(crate) fn set_active(&self) {
         self.update(|stats| stats.active_at = Some(Instant::now()));
+    }
+
+    /// Records how much of a snapshot is uploaded.
+    pub(crate) fn set_uploaded(&self, bytes: u64, total: u64) {
+        self.update(|stats| {
+            stats.snapshot = Some((bytes, total));
+            stats.uploaded_at = Some(Instant::now());
+        });
     }
 
     /// Records that every write acknowledged before this time can be restored. 0 means that no time is known.
@@ -153,6 +180,8 @@ impl Progress {
             stats.forget_chain();
             stats.warnings.clear();
             stats.snapshot = None;
+            stats.saved_at = None;
+            stats.is_blocked = false;
             stats.active_at = None;
         });
     }

@@ -24,6 +24,7 @@ use serde_json::json;
 
 pub(crate) use self::report::print_deletions;
 use self::report::{as_json, describe_inspection, describe_possible_loss, describe_result, describe_shards};
+pub(crate) use self::spread::if_incomplete;
 use crate::{cli, location};
 
 /// The directory that marks a node as removed. With `--rejoin`, its next start moves its data there.
@@ -55,7 +56,7 @@ pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
 
     location::lock_directory(&env, &command.data_dir)?;
     let found = unsafe_recovery::inspect(&env, &command.data_dir)?;
-    if let Some(copies) = spread::if_incomplete(&env, &command.data_dir)? {
+    if let Some(copies) = if_incomplete(&env, &command.data_dir)? {
         return spread::run(&env, command, copies);
     }
     if command.deletions {

@@ -57,6 +57,19 @@ impl Saver {
         matches!(self.store, Store::Memory(_))
     }
 
+    /// The location, for a change. Fails once the shipper is abandoned: another node may have continued the
+    /// chain, so whatever this one has read is outdated.
+    ///
+    /// The change of one file for each thread can still complete late, and that is safe:
+    ///
+    /// - A log file, base backup, mark or marker has its own name, and states a fact of the same history.
+    /// - A removed file had expired, and no later file gets its name.
+    /// - An outdated head file names files that exist or are superseded. The next check replaces it.
+    pub(crate) fn writable(&self) -> anyhow::Result<&Store> {
+        ensure!(!self.progress.is_detached(), "this shipper is abandoned");
+        Ok(&self.store)
+    }
+
     /// Uploads a snapshot. Calls `begun` with [`Upload::positions`] as soon as they are known. The
     /// name of the backup sorts after `previous`.
     pub(crate) async fn upload(
@@ -66,6 +79,9 @@ impl Saver {
         is_cancelled: &AtomicBool,
         begun: impl FnOnce(&[Name]),
     ) -> anyhow::Result<Upload<'_>> {
+        // Taking the snapshot can be the longest step.
+        self.progress.set_uploaded(0, 0);
+
         // The node takes the snapshot at some moment between these two times.
         let complete_ms = self.clock.now_ms();
         let info = snapshot.begin().await?;
@@ -76,7 +92,7 @@ impl Saver {
         let time = time_of_new_base(last, taken_ms, previous);
         let name = Name { last, term, time, cluster: info.cluster, packing, ..Name::default() };
         self.write_key_marker(&name)?;
-        let mut file = self.recipients.pack(self.store.create(&name.to_string(), info.bytes)?)?;
+        let mut file = self.recipients.pack(self.writable()?.create(&name.to_string(), info.bytes)?)?;
 
         let began = Instant::now();
         let mut verifier = BackupVerifier::default();
@@ -85,6 +101,7 @@ impl Saver {
         let mut offset = 0;
         while offset < info.bytes {
             ensure!(!is_cancelled.load(Ordering::Relaxed), "the base backup was cancelled");
+            self.writable()?;
             let piece = snapshot.read(offset).await?;
             ensure!(!piece.is_empty(), "the node's snapshot ends after {offset} of {} bytes", info.bytes);
 
@@ -99,7 +116,7 @@ impl Saver {
 
             file.write_all(&piece).with_context(|| self.cannot_write(&name))?;
             offset += piece.len() as u64;
-            self.progress.update(|stats| stats.snapshot = Some((offset, info.bytes)));
+            self.progress.set_uploaded(offset, info.bytes);
 
             let time_at_rate = Duration::from_secs_f64(offset as f64 / f64::from(self.rate) / 1e6);
             sleep(time_at_rate.saturating_sub(began.elapsed())).await;
@@ -119,13 +136,14 @@ impl Saver {
     fn write_key_marker(&self, base: &Name) -> anyhow::Result<()> {
         let Some(fingerprint) = self.recipients.fingerprint() else { return Ok(()) };
         let marker = KeyMarker { base: base.clone(), fingerprint: fingerprint.to_owned() };
-        self.store.put(&marker.to_string(), b"")
+        self.writable()?.put(&marker.to_string(), b"")
     }
 
     /// Makes a base backup visible in the location. `ids` identify its positions. Returns its stored size.
     pub(crate) fn publish(&self, upload: Upload<'_>, ids: &[PositionId]) -> anyhow::Result<u64> {
         // The identities come first, so that a crash leaves no backup whose history is unknown.
-        positions::write(&self.store, &upload.positions, ids)?;
+        positions::write(self.writable()?, &upload.positions, ids)?;
+        self.writable()?;
         let stored = upload.file.finish().with_context(|| self.cannot_write(&upload.positions[0]))?;
 
         self.progress.update(|stats| {
@@ -156,7 +174,8 @@ impl Saver {
             ends: to.id,
         };
 
-        let mut file = self.recipients.pack(self.store.create(&name.to_string(), entries.len() as u64)?)?;
+        let mut file =
+            self.recipients.pack(self.writable()?.create(&name.to_string(), entries.len() as u64)?)?;
         let written = file.write_all(log_archive::MAGIC).and_then(|()| file.write_all(entries));
         let stored =
             written.and_then(|()| file.finish()?.finish()).with_context(|| self.cannot_write(&name))?;

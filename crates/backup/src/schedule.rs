@@ -2,12 +2,15 @@
 //!
 //! One node ships them, preferably a follower. Every node applies the same rule to the member list, so no
 //! election is needed. If two nodes ship for a moment, they write overlapping files of the same log, which is
-//! harmless. A successor resumes where the files in the location end.
+//! harmless. A successor resumes where the files in the location end. A node that saves nothing ends its
+//! `turn`, and the next one ships.
 //!
 //! The shipper runs on a thread of its own. `local_source` carries its requests to the event loop. A call
-//! to a network mount can block that thread forever, so it is abandoned if the location changes.
+//! to a network mount can block that thread forever, so it is abandoned if the location or the shipping node
+//! changes.
 
 mod local_source;
+mod turn;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -29,6 +32,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
 use self::local_source::{LocalSource, Request, serve_requests};
+use self::turn::Turn;
 use crate::cluster_clock::{ClusterClock, is_in_future};
 use crate::compression::Recipients;
 use crate::expiry::Policy;
@@ -43,12 +47,14 @@ use crate::store::Store;
 
 /// The delay before shipping restarts after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// After a change of the location, the shipper has this long to finish its files in the old one.
+/// After a change of the location or of the shipping node, the old shipper has this long to finish its files.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the status and the log retention are updated.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// Backups that lag by more than this raise a warning, even while a request to the store hangs.
 const LAG_MAX_MS: u64 = 300_000;
+/// A log that has answered no read for this long raises a warning. That is the usual lag of the backups.
+const SILENT_LOG_DELAY: Duration = Duration::from_secs(10);
 /// The nice value of the backup threads.
 const NICENESS: i32 = 10;
 /// Below this cluster version, other nodes expect a drained node to keep shipping.
@@ -140,6 +146,33 @@ impl Settings {
     }
 }
 
+/// The warning about a shipper that lags or hangs, and what can be restored. No time before
+/// `restorable_from_ms` can.
+fn status_of(
+    stats: &BackupStats,
+    restorable_from_ms: u64,
+    now_ms: u64,
+    location: &str,
+) -> (Option<String>, BackupState) {
+    let complete_ms = |stats: &BackupStats| stats.complete_ms.filter(|ms| !is_in_future(*ms, now_ms));
+
+    // The lag gets a warning of its own only if no other one explains it.
+    let has_cause = stats.warnings.keys().any(|kind| *kind != WarningKind::Space);
+    let warning = match complete_ms(stats).filter(|ms| ms + LAG_MAX_MS < now_ms && !has_cause) {
+        Some(ms) => Some(format!("nothing has been saved to {location} since {}", utc(ms))),
+        None => stats.stall_warning(location),
+    };
+
+    let restorable = stats.clone().restorable_from(restorable_from_ms);
+    let state = BackupState {
+        is_enabled: true,
+        complete_ms: complete_ms(&restorable),
+        since_ms: restorable.window.map(|window| window.since_ms),
+        oldest_ms: restorable.window.map(|window| window.oldest_ms),
+    };
+    (warning, state)
+}
+
 impl Schedule {
     /// Starts the status updates. Returns the node as a source, and the requests that this source makes.
     fn connect(&self, node: &Rc<Node>) -> (LocalSource, mpsc::UnboundedReceiver<Request>) {
@@ -162,10 +195,12 @@ impl Schedule {
     async fn update_status(self, node: Rc<Node>, requested: Arc<AtomicU64>) {
         let mut retention = Retention::default();
         let mut announcer = Announcer::default();
+        let mut turn = Turn::default();
         loop {
             let stats = self.progress.stats();
             let is_enabled = !self.config.backup_to().is_empty();
-            self.publish_status(&stats, is_enabled);
+            self.advance_turn(&mut turn, &stats);
+            self.publish_status(&stats, &turn, is_enabled);
             requested.store(node.base_backup_requested_at().unwrap_or(0), Ordering::Relaxed);
 
             let replicas = node.replicas();
@@ -190,28 +225,45 @@ impl Schedule {
         }
     }
 
-    /// Passes the warnings and the restorable window on to the node's health.
-    fn publish_status(&self, stats: &BackupStats, is_enabled: bool) {
-        let mut warnings: Vec<String> = stats.warnings.values().cloned().collect();
-
-        let now_ms = self.cluster.consensus().clock().now_ms();
-        let complete_ms = stats.complete_ms.filter(|ms| !is_in_future(*ms, now_ms));
-        let location = redacted(&self.config.backup_to()).to_string();
-
-        // The lag gets a warning of its own only if no other one explains it.
-        let has_cause = stats.warnings.keys().any(|kind| *kind != WarningKind::Space);
-        match complete_ms.filter(|ms| ms + LAG_MAX_MS < now_ms && !has_cause) {
-            Some(ms) => warnings.push(format!("nothing has been saved to {location} since {}", utc(ms))),
-            None => warnings.extend(stats.stall_warning(&location)),
+    /// Hands the backups over if this node saves nothing, and tells the other nodes.
+    fn advance_turn(&self, turn: &mut Turn, stats: &BackupStats) {
+        let consensus = self.cluster.consensus();
+        // Nodes of earlier releases would not take over.
+        if !consensus.shares_unshipped_log() {
+            return;
         }
 
+        let settings = Settings::from_config(&self.config);
+        let may_hand_over = !settings.to.is_empty() && self.is_shipping_node() && self.candidates().len() > 1;
+        let reports = consensus.shipper_reports();
+        let own = turn.advance(&settings, may_hand_over, stats, &reports);
+        if own.handover > 0 || reports.values().any(|report| report.handover > 0) {
+            consensus.announce_shipper(own);
+        }
+    }
+
+    /// Passes the warnings and the restorable window on to the node's health.
+    fn publish_status(&self, stats: &BackupStats, turn: &Turn, is_enabled: bool) {
+        let now_ms = self.cluster.consensus().clock().now_ms();
+        let location = redacted(&self.config.backup_to()).to_string();
+        let (lag_warning, state) = status_of(stats, self.cluster.restorable_from_ms(), now_ms, &location);
+
+        let mut warnings: Vec<String> = stats.warnings.values().chain(&turn.warning).cloned().collect();
+        warnings.extend(lag_warning);
+        warnings.extend(self.silent_log_warning().filter(|_| is_enabled));
+
         self.cluster.set_process_warning("backup", Some(warnings.join("; ")).filter(|text| !text.is_empty()));
-        self.cluster.set_backups(BackupState {
-            is_enabled,
-            complete_ms,
-            since_ms: stats.window.map(|window| window.since_ms),
-            oldest_ms: stats.window.map(|window| window.oldest_ms),
-        });
+        self.cluster.set_backups(BackupState { is_enabled, ..state });
+    }
+
+    /// The warning about a log without a majority, while the others may still accept writes. Every node
+    /// gives it, because the shipping node may be lost too.
+    fn silent_log_warning(&self) -> Option<String> {
+        let groups = self.cluster.groups();
+        let log = groups.iter().position(|log| log.overdue_read_age(SILENT_LOG_DELAY).is_some())?;
+        self.cluster.can_serve_reads().then(|| {
+            format!("log {log} does not answer, so the backups may lack the later writes of all logs")
+        })
     }
 
     /// Runs the shipper whenever this is the shipping node, and restarts it after a failure or a change of
@@ -276,8 +328,8 @@ impl Schedule {
         shipper::follow(&saver, &mut source, &keep_running, true).await
     }
 
-    /// Runs [`Self::ship`] on a new thread, and waits for it. If `backup-to` has changed and the thread does
-    /// not end, it is abandoned. In the same location, a successor would only hang too.
+    /// Runs [`Self::ship`] on a new thread, and waits for it. A thread that is no longer wanted and does not
+    /// end is abandoned. In the same location, no other one starts meanwhile, because it would only hang too.
     fn ship_on_thread(&self, settings: &Settings, source: LocalSource) -> anyhow::Result<()> {
         let progress = self.progress.detachable();
         let schedule = Self { progress: progress.clone(), ..self.clone() };
@@ -287,20 +339,39 @@ impl Schedule {
         thread::Builder::new().name("backup-ship".to_owned()).spawn(ship)?;
 
         let mut wanted_at = Instant::now();
-        while wanted_at.elapsed() < STOP_TIMEOUT {
+        loop {
             match outcome.recv_timeout(POLL_INTERVAL) {
+                Ok(_) if progress.is_detached() => {
+                    tracing::info!("the abandoned request to {} has returned", redacted(&settings.to));
+                    self.progress.reset();
+                    return Ok(());
+                }
                 Ok(outcome) => return outcome,
                 Err(RecvTimeoutError::Disconnected) => bail!("the shipper has crashed"),
                 Err(RecvTimeoutError::Timeout) => {}
             }
-            if self.config.backup_to().to_string() == settings.to {
+
+            let is_same_location = self.config.backup_to().to_string() == settings.to;
+            if is_same_location && self.is_shipping_node() {
                 wanted_at = Instant::now();
             }
-        }
+            if wanted_at.elapsed() < STOP_TIMEOUT {
+                continue;
+            }
 
-        progress.detach();
-        tracing::warn!("a request to {} has not returned: abandoning it", redacted(&settings.to));
-        Ok(())
+            if !progress.is_detached() {
+                progress.detach();
+                tracing::warn!("a request to {} has not returned: abandoning it", redacted(&settings.to));
+            }
+            if !is_same_location {
+                return Ok(());
+            }
+
+            // If this node is to ship again before the request returns, it warns of a stall.
+            self.progress.reset();
+            self.progress.set_active();
+            self.progress.update(|stats| stats.is_blocked = true);
+        }
     }
 
     /// Warns that the shipper has ended with an error. The same error is logged only once in a row.
@@ -313,23 +384,42 @@ impl Schedule {
         self.progress.update(|stats| stats.failures += 1);
     }
 
-    /// Whether this node ships the backups. That is the follower with the lowest ID that is up and not
-    /// drained, or else the leader.
+    /// Whether this node ships the backups. That is the candidate with no handover or the oldest one, and of
+    /// these the follower with the lowest ID. Without a candidate, it is the leader.
     fn is_shipping_node(&self) -> bool {
-        let me = self.cluster.node_id();
         let leader = self.cluster.view().leader;
-        let is_fit = |seen: &&MemberLiveness| {
-            let is_follower = seen.is_voter && seen.member.role == Role::Data && Some(seen.id) != leader;
-            is_follower && seen.is_up() && !self.is_relieved(seen.id)
+        let reports = self.cluster.consensus().shipper_reports();
+        let rank = |id: &NodeId| {
+            let handover = reports.get(id).map_or(0, |report| report.handover);
+            (handover, Some(*id) == leader, *id)
         };
-        match self.cluster.liveness().members.values().find(is_fit) {
-            Some(first) => first.id == me,
-            None => leader == Some(me),
-        }
+        self.candidates().into_iter().min_by_key(rank).or(leader) == Some(self.cluster.node_id())
+    }
+
+    /// The voters with data that are up and not drained.
+    fn candidates(&self) -> Vec<NodeId> {
+        let is_fit = |seen: &&MemberLiveness| {
+            seen.is_voter && seen.member.role == Role::Data && seen.is_up() && !self.is_relieved(seen.id)
+        };
+        self.cluster.liveness().members.values().filter(is_fit).map(|seen| seen.id).collect()
     }
 
     /// Whether a member is exempt from shipping, because it is drained.
     fn is_relieved(&self, id: NodeId) -> bool {
         self.cluster.is_drained(id) && self.cluster.consensus().level() >= DRAIN_RELIEVES_SINCE
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lag_is_reported_even_if_the_saved_time_is_not_restorable() {
+        let mut stats = BackupStats::default();
+        stats.complete_ms = Some(1000);
+        let (warning, state) = status_of(&stats, 2000, 2000 + LAG_MAX_MS, "there");
+        assert!(warning.is_some_and(|text| text.starts_with("nothing has been saved to there since")));
+        assert_eq!(state.complete_ms, None);
     }
 }

@@ -46,6 +46,8 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const HEAD_INTERVAL: Duration = Duration::from_millis(1100);
 /// How long a node may lag behind the files in the location before that counts as a failure.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
+/// A smaller advance of the complete time is no progress. The time of a stalled node varies by rounding.
+const PROGRESS_MS_MIN: u64 = 100;
 
 /// Ships the log while `keep_running` returns true. A failed base backup is retried if `retries` is set, and
 /// is an error otherwise.
@@ -117,6 +119,8 @@ struct Shipper<'scope, 'env> {
     /// The time of the first base backup of a chain, until the shipped log reaches it. An earlier time cannot
     /// be restored.
     earliest_ms: u64,
+    /// The highest complete time that has counted as progress.
+    highest_complete_ms: u64,
     /// Log shipping is paused until the next base backup has started and written its key marker.
     is_paused: bool,
     uploading: Option<Uploading<'scope, 'env>>,
@@ -159,6 +163,7 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             largest_base_bytes: 0,
             needs_base: false,
             earliest_ms: 0,
+            highest_complete_ms: 0,
             is_paused: false,
             uploading: None,
             retries,
@@ -183,7 +188,7 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             }
             ensure!(
                 began.elapsed() < RESUME_TIMEOUT,
-                "the node has not reached the end of the files in the location"
+                "the node has not reached the end of the files in the location, or a log has no majority"
             );
             sleep(POLL_INTERVAL).await;
         }
@@ -304,6 +309,15 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             return;
         }
         let now_ms = self.saver.clock.now_ms();
+
+        // A replica that applies nothing has no entries to save, like an idle one. But its time stands still.
+        // The highest time follows a clock that is set back.
+        self.highest_complete_ms = self.highest_complete_ms.min(now_ms);
+        if complete_ms >= self.highest_complete_ms + PROGRESS_MS_MIN && !is_in_future(complete_ms, now_ms) {
+            self.highest_complete_ms = complete_ms;
+            self.saver.progress.update(|stats| stats.saved_at = Some(Instant::now()));
+        }
+
         if complete_ms < self.earliest_ms && !is_in_future(self.earliest_ms, now_ms) {
             // The next entries reach past the base backup, so they are written at once.
             self.log_written = None;

@@ -74,6 +74,8 @@ pub(crate) struct Health {
     /// See [`Cluster::set_first_index_build`].
     first_index_build: Mutex<Option<Instant>>,
     backups: Mutex<BackupState>,
+    /// See [`Cluster::restorable_from_ms`].
+    restorable_from_ms: AtomicU64,
     phase: AtomicU8,
     skip_drain: Notify,
     /// An fsync of this node's log does not complete.
@@ -488,6 +490,29 @@ impl Cluster {
     #[must_use]
     pub fn first_index_build(&self) -> Option<Duration> {
         self.health().first_index_build.lock().expect("not poisoned").map(|began| began.elapsed())
+    }
+
+    /// Sets whether a log has lost a change of its slots. Call it periodically.
+    pub fn set_outdated_slot_map(&self, is_outdated: bool) {
+        let from_ms = &self.health().restorable_from_ms;
+        if is_outdated {
+            from_ms.store(u64::MAX, Ordering::Relaxed);
+        } else {
+            from_ms.fetch_min(self.consensus().clock().now_ms(), Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a log has lost a change of its slots, and no recovery has followed yet.
+    #[must_use]
+    pub fn has_outdated_slot_map(&self) -> bool {
+        self.restorable_from_ms() == u64::MAX
+    }
+
+    /// The Unix time in milliseconds since which this node has seen no outdated slot map. A restore refuses
+    /// logs that disagree on their slots.
+    #[must_use]
+    pub fn restorable_from_ms(&self) -> u64 {
+        self.health().restorable_from_ms.load(Ordering::Relaxed)
     }
 
     /// Sets what [`Cluster::backups`] returns.

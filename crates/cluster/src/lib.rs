@@ -15,6 +15,7 @@
 //! - `regions`: a standby region, with switchover and takeover.
 //! - `timelines`: forks of the history, and the fencing of nodes on earlier timelines.
 //! - `upgrade`: raises the cluster version.
+//! - `log_versions`: raises it in each log, between the transactions of that log.
 //! - `hot_keys`: hot-key sampling.
 //! - `monitoring`: answers the console of another node.
 //! - [`config`]: parameters, configuration files and CONFIG.
@@ -25,6 +26,7 @@ pub(crate) mod failure_detector;
 mod hanging_disk;
 mod health;
 pub(crate) mod hot_keys;
+mod log_versions;
 mod membership;
 mod monitoring;
 mod one_way_partition;
@@ -40,6 +42,7 @@ pub use config::NODE_ID_MAX;
 pub use failure_detector::{Liveness, MEMBER_TIMEOUT, MemberLiveness, role};
 pub use health::{BackupState, Removed};
 pub use hot_keys::HOT_KEY_WINDOW_SECONDS;
+pub use log_versions::{LogLock, LogLockRequest};
 pub use membership::Cluster;
 pub use membership::changesets::LOST_CHANGESETS_ADVICE;
 pub use monitoring::LogVoters;

@@ -39,6 +39,7 @@ use crate::config::Appendfsync;
 use crate::failure_detector::{FailureDetector, Liveness};
 use crate::health::Health;
 use crate::hot_keys::KeySamples;
+use crate::log_versions::VersionFollower;
 use crate::placement::voters::PlacementPrefs;
 use crate::regions::Regions;
 use crate::shards::RaftGroups;
@@ -225,10 +226,12 @@ impl Cluster {
         let mut due = quorate_env::Instant::now();
         let mut sync_progress = crate::hanging_disk::SyncProgress::default();
         let mut uncalled_since = None;
+        let mut version = VersionFollower::default();
         for tick in 1..=u64::MAX {
             clock::tick(POLL_INTERVAL).await;
             self.check_sync_progress(&mut sync_progress);
             self.check_incoming_calls(&mut uncalled_since);
+            version.check(&self, self.consensus()).await;
 
             let why = self.inner.adjust_voters().await.err().unwrap_or_default();
             if !why.is_empty() && why != reported_error {

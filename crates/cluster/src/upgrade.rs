@@ -9,12 +9,15 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_replica::{NodeId, Outcome, RaftView};
+use quorate_replica::{NOT_LEADING, NodeId, Outcome, RaftView};
 
+use crate::log_versions::LogLockRequests;
 use crate::membership::Inner;
 
 /// How long a request waits for a new leader to apply its log.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `QUORATE UPGRADE NOW` waits for the other logs to follow log 0.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The leader's state of a pending upgrade.
@@ -27,6 +30,7 @@ pub(crate) struct Upgrade {
     /// A term, and the last log index when its leader first checked. Until that index is applied, the leader
     /// does not know the cluster version or which nodes may join (R88).
     term_start: Mutex<Option<(u64, u64)>>,
+    pub(crate) lock_requests: LogLockRequests,
 }
 
 impl Inner {
@@ -142,7 +146,12 @@ impl Inner {
         let _one = self.change_lock.lock().await;
         let view = self.catch_up().await?;
         let next = self.next_level(&view).await.map_err(Outcome::Failed)?;
-        self.consensus().raise_level(next).await;
+        match self.propose_raise(self.consensus(), view.term, next).await {
+            Ok(()) => {}
+            Err(why) if why == NOT_LEADING => return Err(Self::not_leader(&self.consensus().view())),
+            Err(why) => return Err(Outcome::Failed(why)),
+        }
+
         // Keep the lock until the entry is applied. A joining node waits for that, or for a new leader, which
         // first applies its whole log.
         while self.consensus().level() < next {
@@ -153,6 +162,21 @@ impl Inner {
             }
         }
         Ok(next)
+    }
+
+    /// Waits for the other logs, so that the caller's next command meets `level` in each. Returns the reply.
+    async fn until_logs_follow(&self, level: u16) -> String {
+        let began = Instant::now();
+        while let Some(log) = self.log_below(level) {
+            if began.elapsed() > FOLLOW_TIMEOUT {
+                return format!(
+                    "level {level} is in force, but not yet in log {log}: it follows when it has a leader, \
+                     and its transactions have ended"
+                );
+            }
+            clock::sleep(POLL_INTERVAL).await;
+        }
+        format!("level {level} is in force")
     }
 
     /// `QUORATE UPGRADE`: reports the current and pending cluster version. With `now`, raises it immediately.
@@ -171,7 +195,7 @@ impl Inner {
         };
         if now {
             return match self.raise().await {
-                Ok(level) => Outcome::Done(format!("level {level} is in force")),
+                Ok(level) => Outcome::Done(self.until_logs_follow(level).await),
                 Err(outcome) => outcome,
             };
         }

@@ -31,6 +31,11 @@ pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
     fn reregister(&mut self) -> io::Result<()> {
         Ok(())
     }
+
+    /// Changes the keepalive settings, if this is a TCP connection. A zero keeps the previous setting.
+    fn set_keepalive(&mut self, _keepalive: Keepalive) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl Duplex for tokio::io::DuplexStream {}

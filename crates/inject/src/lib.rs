@@ -377,6 +377,10 @@ bugs! {
     LearnerAheadOfFsync,
     /// The cluster version is raised although a member is down or supports only older versions (R84).
     UpgradeWithoutAllMembers,
+    /// A transaction commits in logs that have different cluster versions (R234).
+    CommitAcrossVersions,
+    /// The cluster version of a log is raised between the prepare and the commit of a transaction (R234).
+    RaiseIgnoresLocks,
     /// A log entry that contains a marker string crashes every process that applies it.
     EntryCrashesProcess,
     /// The same, but at once and without a panic, so that the process can neither log nor record anything.
@@ -493,6 +497,10 @@ ExpiryInvalidatedLate,
     RecoveredShardKeepsLocks,
     /// A recovered shard keeps its outdated slot map (R145).
     RecoverySkipsResync,
+    /// A log that has lost entries keeps its outdated captures (R145).
+    ResyncSkipsCaptures,
+    /// No node compares the shared state of the logs (R145).
+    OutdatedLogUnnoticed,
     /// A replica keeps serving although a majority has another digest (R146).
     DivergedReplicaServes,
     /// A damaged log is cut if log 0 has a leader, although another log has none (R141).

@@ -107,6 +107,9 @@ pub use self::state::timelines::forks::{FORK_TERMS, TAKEOVER_TERMS, fork_term_at
 pub use command::generic::databases::flush_options;
 pub use command::internal::participant::{Step, put_step, take_step};
 pub use command::internal::shared_locks::may_share_locks;
+pub use command::internal::shared_state::{
+    LogComparator, LogDifference, LogStates, ResyncRefusal, SharedState,
+};
 pub use command::internal::slot_migration::{ChunkError, MigrationChunk};
 pub use command::invoke::panic_isolation::{INTERNAL_ERROR, contain, is_contained};
 pub use command::invoke::searches::{Searched, Searcher};
@@ -143,6 +146,7 @@ pub use state::snapshots::digest::COMPARE_CONTENTS;
 pub use state::snapshots::metadata_only::{Position, ShardMetadata};
 pub use state::storage::lazy_free::LAZY_FREE_BYTES_MAX;
 pub use state::transactions::access_set::{AllKeys, WRITES_TOO_LARGE};
+pub use state::transactions::copies::{COPIED_KEY_BYTES, COPIES_TOO_LARGE};
 pub use state::transactions::key_versions::KeyVersion;
 pub use state::transactions::locked_keys::ParticipantWrites;
 pub use state::transactions::remote_keys::RemoteKeys;

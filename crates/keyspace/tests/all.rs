@@ -67,6 +67,7 @@ mod sets;
 mod sets_and_hashes;
 mod shard_counts;
 mod shards;
+mod shared_state;
 mod snapshots;
 mod sort;
 mod sorted_sets;

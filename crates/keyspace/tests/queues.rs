@@ -1,7 +1,7 @@
 //! Job queues: every job is delivered, to one worker at a time.
 
 use quorate_keyspace::batch::{BatchBuilder, Header};
-use quorate_keyspace::{NoHost, Outcome};
+use quorate_keyspace::{JobStatus, NoHost, Outcome};
 
 use crate::replica::{Replica, START_MS, TERM, restore};
 use crate::transcript::{Server, check};
@@ -279,4 +279,84 @@ fn a_further_leader_takes_no_grace_away_so_that_a_restored_replica_ends_a_job_wh
         });
         assert_eq!(digests[0], digests[1], "after {after_ms} ms");
     }
+}
+
+#[test]
+fn a_late_job_is_neither_executed_nor_claimed_after_an_outage() {
+    let mut replica = Replica::new(1);
+    assert_eq!(replica.run(0, "QADD q code WITHIN 300"), "\"1\"");
+    let lines: [(u64, u64, &[&[u8]]); 3] = [
+        (TERM, 0, &[b"QADD", b"calls", b"INCR late", b"CALL", b"DELAY", b"100", b"WITHIN", b"300"]),
+        (TERM + 1, 8000, &[b"QPOP", b"q", b"1000"]),
+        (TERM + 1, 8001, &[b"SET", b"k", b"v"]),
+    ];
+    for (term, after_ms, line) in lines {
+        let mut batch = BatchBuilder::new();
+        batch.command(0, line);
+        let payload = batch.finish(&Header { term, time_ms: START_MS + after_ms, ..replica.header() });
+        let index = replica.keyspace.index() + 1;
+        assert_eq!(replica.keyspace.apply(index, term, &payload, &mut NoHost).outcome, Outcome::Applied);
+    }
+    for key in [&b"q"[..], b"calls"] {
+        let status = replica.keyspace.job_status(0, key, 1);
+        assert_eq!(status, JobStatus::Failed(b"it was not done in its time".to_vec()));
+    }
+}
+
+#[test]
+fn a_token_is_invalid_after_the_deadline_before_the_timer_has_fired() {
+    check(
+        r#"
+        QADD q x WITHIN 300 => "1"
+        QPOP q 5000 => [[1000000000, "1", "x", 1, 1000000]]
+        QJOB PAUSE q * => 1
+        @ 1000300
+        QSTART q 5000 1000000000 => [0]
+        QMACK q 1000000000 => [0]
+        QACK q 1000000000 => -NOCLAIM the token is not valid any more: what it stood for is over, or another one's
+        "#,
+    );
+}
+
+/// Runs `before`, and after an outage of 8 s `after`, within the grace period.
+fn across_an_outage(before: &[&str], after: &[&str]) -> Replica {
+    let mut replica = Replica::new(1);
+    for (term, after_ms, lines) in [(TERM, 0, before), (TERM + 1, 8000, after)] {
+        for line in lines {
+            let mut batch = BatchBuilder::new();
+            batch.command(0, &Vec::from_iter(line.split(' ').map(str::as_bytes)));
+            let payload = batch.finish(&Header { term, time_ms: START_MS + after_ms, ..replica.header() });
+            let index = replica.keyspace.index() + 1;
+            assert_eq!(replica.keyspace.apply(index, term, &payload, &mut NoHost).outcome, Outcome::Applied);
+        }
+    }
+    replica
+}
+
+#[test]
+fn a_late_job_does_not_swallow_a_new_one_with_its_id() {
+    let replica = across_an_outage(&["QADD q old ID a WITHIN 300"], &["QADD q new ID a"]);
+    assert!(matches!(replica.keyspace.job_status(0, b"q", 1), JobStatus::Failed(_)));
+    assert_eq!(replica.keyspace.job_status(0, b"q", 2), JobStatus::Open);
+}
+
+#[test]
+fn a_worker_that_finishes_late_frees_the_name_of_its_job() {
+    let before = ["QADD q old ID a WITHIN 300", "QPOP q 60000", "QADD q new ID a"];
+    let (first, second) = (START_MS * 1000, (START_MS + 8000) * 1000);
+    for finish in ["QACK q #", "QMACK q #", "QCOMPLETE q # r", "QMCOMPLETE q # r", "RELEASE q #"] {
+        let finish = finish.replace('#', &first.to_string());
+        let replica = across_an_outage(&before, &[&finish, "QPOP q 60000", &format!("QACK q {second}")]);
+        assert!(matches!(replica.keyspace.job_status(0, b"q", 1), JobStatus::Failed(_)), "{finish}");
+        assert_eq!(replica.keyspace.last_job(0, b"q", b"a"), None, "{finish}");
+    }
+}
+
+#[test]
+fn a_repeated_request_gets_another_job_instead_of_a_late_one() {
+    let pop = "QPOP q 60000 REQUEST r";
+    let ack = format!("QACK q {}", (START_MS + 8000) * 1000);
+    let replica = across_an_outage(&["QADD q old WITHIN 300", pop, "QADD q new"], &[pop, &ack]);
+    assert!(matches!(replica.keyspace.job_status(0, b"q", 1), JobStatus::Failed(_)));
+    assert_eq!(replica.keyspace.job_status(0, b"q", 2), JobStatus::Done);
 }

@@ -6,8 +6,10 @@ pub(crate) mod modules;
 pub(crate) mod pairs;
 pub(crate) mod random;
 pub(crate) mod rebuilds;
+pub(crate) mod replicas;
 pub(crate) mod shared_state;
 
+use quorate_keyspace::ReadView;
 use quorate_keyspace::regions::{Change, Changeset, ChangesetError, LostValue, Request};
 
 use group::Group;
@@ -371,4 +373,24 @@ fn a_value_above_the_size_of_a_changeset_arrives_whole() {
     group.pass(300, 100);
     group.restart(WEST);
     assert_eq!(group.merged("STRLEN copy"), "3000001");
+}
+
+#[test]
+fn the_history_of_a_new_region_begins_when_its_copy_is_complete() {
+    let mut group = Group::new(2);
+    for number in 0..20 {
+        group.run(EAST, &format!("SET k{number} {}", "v".repeat(200)));
+    }
+    group.settle();
+
+    let new = group.add_cluster();
+    group.regions[new].leader.keyspace.set_history(3_600_000, usize::MAX, group.now_ms);
+    group.join(new);
+    let joined_ms = group.now_ms;
+    group.run(new, "PING");
+
+    let leader = &group.regions[new].leader;
+    let count_at = |time_ms| crate::read_views::read(leader, &ReadView::of_history(time_ms), 0, "DBSIZE");
+    assert!(count_at(joined_ms - 2).contains("TOOOLD"));
+    assert_eq!(count_at(joined_ms), "20");
 }

@@ -469,6 +469,26 @@ fn a_trim_asks_only_the_groups_that_have_an_entry_pending() {
 }
 
 #[test]
+fn an_acked_trim_pays_only_for_the_pending_entries_that_it_skips() {
+    let mut pair = Pair::new(&[]);
+    pair.run("EVAL for~i=1,5000~do~redis.call('XADD','s',i,'f','v')~end 0");
+    pair.run("XGROUP CREATE s g 0");
+    pair.run("XREADGROUP GROUP g c STREAMS s >");
+    pair.run("XACK s g 1");
+    let mut steps_of = |line: &str| {
+        pair.run(line);
+        pair.keyspace().entry_steps()
+    };
+
+    let of_none = steps_of("XTRIM s MINID 1 ACKED").max(steps_of("XADD s ACKED MAXLEN 9000 * f v"));
+    let of_one = steps_of("XADD s ACKED MAXLEN 5001 * f v");
+    for line in ["XTRIM s MAXLEN 1 ACKED", "XADD s ACKED MAXLEN 1 * f v"] {
+        let of_skipping = steps_of(line);
+        assert!(of_skipping > 20 * of_none.max(of_one), "{line}: {of_skipping}, {of_none}, {of_one}");
+    }
+}
+
+#[test]
 fn the_number_of_keys_is_not_looked_up_as_a_key() {
     let mut pair = Pair::new(&[]);
     let mut steps_of_pop = |before: &str| {

@@ -276,7 +276,9 @@ fn every_log_and_node_gets_the_definitions() {
     for copy in [restore(&without_data), first.empty_shard(1, &slot_map)] {
         assert_eq!(catalog(&copy), catalog(&first));
     }
-    for steps in [first.shard_bootstrap_steps(&slot_map), first.resync_steps(&slot_map)] {
+    let without_indexes = Replica::new(1).keyspace.empty_shard(1, &slot_map);
+    let logs = [first.shared_state(), without_indexes.shared_state()].into_iter().collect();
+    for steps in [first.shard_bootstrap_steps(&slot_map), first.resync_steps(&logs, 1, Some(&slot_map))] {
         let (mut other, mut steps) = (Replica::new(1), &steps[..]);
         other.run(0, "FT.CREATE dropped SCHEMA a TAG");
         while let Some(step) = take_step(&mut steps).unwrap() {

@@ -19,11 +19,13 @@
 //! | `balancer` | measures bytes and load, and plans migrations after `balance-after` |
 //! | `replica_placement` | decides which nodes host each shard (`shard-placement spread`) |
 //! | [`room`] | checks that the nodes have room for a change of layout |
+//! | `resync` | compares the state that all logs share, and repairs it after a log has lost entries |
 //! | `close_logs` | closes the logs that a merge has emptied |
 
 pub(crate) mod balancer;
 mod close_logs;
 pub(crate) mod replica_placement;
+mod resync;
 pub mod room;
 mod shard_table;
 pub(crate) mod slot_map;
@@ -36,7 +38,8 @@ use tokio::task::spawn_local;
 
 pub use balancer::Measure;
 pub use close_logs::close_logs;
-pub use slot_map::{Layout, resync_shards};
+pub use resync::resync_shards;
+pub use slot_map::Layout;
 
 /// Starts the background tasks of rebalancing. `has_origins`: the cluster caches HTTP origins.
 pub fn spawn_tasks(node: &Rc<Gateway>, has_origins: bool) {
@@ -44,6 +47,7 @@ pub fn spawn_tasks(node: &Rc<Gateway>, has_origins: bool) {
     spawn_local(slot_migration::run_migrations(node.clone()));
     spawn_local(balancer::run_byte_counter(node.clone()));
     spawn_local(replica_placement::run_placement(node.clone(), has_origins));
+    spawn_local(resync::run_comparison(node.clone()));
 }
 
 /// The number of slots that have yet to migrate. It is 0 only when every migration has finished.

@@ -35,6 +35,7 @@ pub(crate) async fn run_placement(node: Rc<Gateway>, has_origins: bool) {
         let warning =
             shortage.as_ref().map(|why| format!("shard-placement everywhere waits for room: {why}"));
         node.cluster.set_process_warning("everywhere", warning);
+        node.cluster.set_process_warning("full source", node.cluster.full_source_warning());
 
         // Until there is room, the logs stay spread, and their replicas are replaced as usual.
         let spreads = is_wanted && !has_origins || shortage.is_some();

@@ -13,7 +13,7 @@ use quorate_keyspace::{CommandError, RebalancePlan, ShardTable, SlotMap, Weights
 use quorate_txn::Gateway;
 use quorate_txn::read::read_barrier;
 use quorate_txn::remote_read::RemoteReads;
-use quorate_txn::two_phase_commit::{Attempt, CONFLICT, LockRequest, TxnError, WritesByShard};
+use quorate_txn::two_phase_commit::{Attempt, LockRequest, TxnError, WritesByShard};
 
 use crate::{room, shard_table};
 
@@ -188,25 +188,7 @@ pub(crate) fn locks_ranges(node: &Gateway, shard: usize) -> bool {
     node.shards.opened()[shard].with_keyspace(|k| k.level().scales_out)
 }
 
-/// Makes all shards agree on the slot map and on shared state again, after one of them has lost log entries
-/// (R145).
-pub async fn resync_shards(node: &Rc<Gateway>) -> Result<(), CommandError> {
-    let count = node.shards.all().len();
-    let resync = move |node: &Gateway, _: &mut Layout, writes: &mut WritesByShard, _: &RemoteReads| {
-        // All shards are locked, so this node has seen the slot map of each.
-        let slot_map = node.shards.slot_map();
-        if !node.shards.is_newest(&slot_map) || slot_map.count() != count {
-            return Err(CONFLICT);
-        }
-        // Another node may have heard of one more change from a leader that is lost.
-        let steps = node.replica.with_keyspace(|k| k.resync_steps(&slot_map.after_lost_change()));
-        writes.extend((0..count).map(|shard| (shard, steps.clone())));
-        Ok(())
-    };
-    Layout::change(node, &Vec::from_iter(0..count), None, resync).await.map_err(error_for_client)
-}
-
-fn error_for_client(error: TxnError) -> CommandError {
+pub(crate) fn error_for_client(error: TxnError) -> CommandError {
     match error {
         TxnError::Failed(error) => error,
         TxnError::Retry(failure) => failure.error(),

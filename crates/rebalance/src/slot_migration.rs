@@ -49,6 +49,7 @@ pub(crate) async fn run_migrations(node: Rc<Gateway>) {
         let is_due = (node.leads() || (1..node.shards.all().len()).any(|shard| migrates_from(&node, shard)))
             && (node.shards.is_multi_shard() || node.config.shards() > 1 || node.shards.table().is_some())
             && node.shards.is_newest(&node.shards.slot_map())
+            && !node.cluster.has_outdated_slot_map()
             // The table must record the layout of the logs before they are merged.
             && !shard_table::is_outdated(&node)
             && node.replica.with_keyspace(|k| k.level().supports_shards);
@@ -196,10 +197,12 @@ async fn bootstrap_shard(node: &Rc<Gateway>, slot_map: &SlotMap, wanted: usize) 
         tracing::info!(from = slot_map.count(), to = wanted, "adding shards to the cluster");
     }
     let number = slot_map.count();
+    // The transaction would be refused until the new log has the cluster version (R234).
+    let level = node.replica.with_keyspace(|k| k.level().level);
     node.shards
         .running()
         .get(number)
-        .filter(|new| new.with_keyspace(|k| k.level().supports_shards))
+        .filter(|new| new.with_keyspace(|k| k.level().level == level))
         .ok_or(CONFLICT)?;
     Layout::change(node, &[0, number], None, move |node, layout, steps, _| {
         layout.slot_map =
@@ -293,6 +296,15 @@ async fn migrate_chunk(
         check_unchanged(&before, layout)?;
         // During a forced recovery, shard 0 may lack the last chunk.
         node.shards.is_newest(&layout.slot_map).then_some(()).ok_or(CONFLICT)?;
+        // A log that has lost a migration still has the moved keys. The chunk's slot map would hide that.
+        for log in [from, to] {
+            let is_current = |own: &SlotMap| own.agrees_on(&layout.slot_map, log);
+            remote_reads
+                .with(node, log, |k| k.slot_map().is_some_and(is_current))
+                .then_some(())
+                .ok_or(PAUSED)?;
+        }
+
         let all = node.shards.opened();
         let chunk =
             all[from].with_keyspace(|from| remote_reads.with(node, to, |to| cut(from, to, &layout.slot_map)));

@@ -2,7 +2,7 @@
 //! each node reports its free space, and client writes are refused while there is still space for the
 //! cluster's own entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -110,6 +110,8 @@ struct State {
     verdict: DiskVerdict,
     /// The estimated size of the next snapshot of each shard.
     estimates: BTreeMap<u32, u64>,
+    /// The shards that back off after a failed snapshot.
+    backing_off: BTreeSet<u32>,
     written: u64,
     taken: u64,
     /// The entries accepted since the last verdict.
@@ -167,9 +169,31 @@ impl LocalDiskSpace {
         self.state().estimates.insert(shard, bytes);
     }
 
+    pub(crate) fn set_backing_off(&self, shard: u32, is_backing_off: bool) {
+        let shards = &mut self.state().backing_off;
+        if is_backing_off {
+            shards.insert(shard);
+        } else {
+            shards.remove(&shard);
+        }
+    }
+
+    /// Whether the last snapshot of a shard has failed, and the next one must still wait.
+    pub(crate) fn is_backing_off(&self, shard: u32) -> bool {
+        self.state().backing_off.contains(&shard)
+    }
+
     pub(crate) fn snapshot_need(&self) -> SnapshotNeed {
         let state = self.state();
         SnapshotNeed { bytes: state.estimates.values().sum(), written: state.written, taken: state.taken }
+    }
+
+    /// Whether the next snapshot of a shard may start. While the disk is short, it must fit into the reserve.
+    pub(crate) fn has_room_for_snapshot(&self, shard: u32) -> bool {
+        let state = self.state();
+        let is_short = state.verdict.space.is_some_and(|space| space.is_short);
+        let estimate = state.estimates.get(&shard).copied().unwrap_or(0);
+        !is_short || estimate < state.verdict.for_snapshots.saturating_add(state.written)
     }
 
     /// Waits until this node may accept entries from its leader.
@@ -265,6 +289,15 @@ mod tests {
         assert!(snapshot.take(10 * MB));
         assert!(!accepts(&disk, 12 * MB) && accepts(&disk, 8 * MB));
         assert!(!snapshot.take(5 * MB) && snapshot.take(3 * MB));
+    }
+
+    #[test]
+    fn a_short_disk_has_room_for_a_snapshot_that_fits_into_its_reserve() {
+        let disk = LocalDiskSpace::default();
+        measure(&disk, 24 * MB);
+        disk.set_estimate(1, 20 * MB);
+        disk.set_estimate(2, 23 * MB);
+        assert!(disk.has_room_for_snapshot(1) && !disk.has_room_for_snapshot(2));
     }
 
     #[test]

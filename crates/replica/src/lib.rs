@@ -132,6 +132,7 @@ pub use transport::bootstrap::{EmptyNode, confirm_empty, serve_empty};
 pub use transport::messages::CopyStatus;
 pub use transport::messages::HotKeySample;
 pub use transport::messages::LogDoubts;
+pub use transport::messages::ShipperReport;
 pub use transport::messages::VoteReadiness;
 pub use transport::messages::{
     Admin, CursorAction, CursorRequest, CursorResponse, ForwardedSearch, Probe, SearchKind, SearchRequest,

@@ -383,6 +383,16 @@ impl State {
             self.note_refused(command, args);
             return Some(self.refuse(&LACKS_KEYS));
         }
+        // In a joining region, apply refuses only the commands that name keys. An open snapshot is older than
+        // the JOIN.
+        if uses_keys(command)
+            && self.connection.modes.snapshot.borrow().is_none()
+            && let Err(error) = self.node.replica.with_keyspace(quorate_keyspace::Keyspace::check_not_joining)
+            && command.key_positions(args).unwrap_or_default().is_empty()
+        {
+            self.note_refused(command, args);
+            return Some(self.refuse(&error));
+        }
         if self.connection.modes.monitors.get() && command.flags.intersects(DATA) {
             return Some(self.refuse(&MONITORS_ONLY));
         }

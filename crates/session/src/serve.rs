@@ -149,12 +149,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         tracer: process.tracer.clone(),
         event_sink: event_sink(channels.clone(), tracking.clone()),
         retained: Rc::default(),
-        memory: memory::memory_probe(
-            &process,
-            config.clone(),
-            env.memory.clone(),
-            cluster.consensus().clone(),
-        ),
+        memory: memory::memory_probe(&process, config.clone(), env.memory.clone(), cluster.clone()),
         pending_bytes_max: config.pending_writes_max(),
         snapshot_log_bytes: config.snapshot_log_size(),
         log_keep_bytes: config.log_keep_size(),
@@ -538,7 +533,7 @@ fn unblock_after_close(node: &Node) {
     for connection in node.clients() {
         let blocking = &connection.blocking;
         if blocking.is_waiting.get() && blocking.may_block.get() && !connection.in_flight.is_empty() {
-            connection.unblock(&node.replica, UnblockReason::Error);
+            connection.unblock(&node.replica, UnblockReason::Shutdown);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use quorate_env::budget::STEP_BYTES;
-use quorate_env::{LocalBoxFuture, Stream, TlsPeer, clock};
+use quorate_env::{Keepalive, LocalBoxFuture, Stream, TlsPeer, clock};
 use quorate_keyspace::{CommandError, UnblockReason};
 use quorate_resp::Decoder;
 use smallvec::SmallVec;
@@ -49,6 +49,10 @@ const GROUPED_REPLIES_CLIENTS_MIN: usize = 32;
 
 /// The longest time for which the replies to MULTI and the queued commands wait for the reply to EXEC.
 const EXEC_HOLD_MAX: std::time::Duration = std::time::Duration::from_millis(20);
+
+/// The keepalive idle time of a proxy or another region, from its first blocking command on. The connection
+/// then ends 5 s after their host has vanished. Until it does, elements are popped for all their clients.
+const RELAY_KEEPALIVE: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// Drives one connection: reads and dispatches its commands, and writes the replies.
 pub struct Session {
@@ -142,6 +146,11 @@ impl Session {
         let connection = state.connection.clone();
         let mut window = FIRST_WINDOW;
         let (mut streak, mut commands_seen) = (0_u32, connection.traffic.commands.get());
+        let mut pipeline_start = commands_seen;
+        if !connection.in_flight.is_empty() || connection.output.bytes() > 0 {
+            // An I/O thread has left commands unanswered.
+            connection.blocking.is_pipelined.set(true);
+        }
         let (mut postponed, mut has_new_input) = (None, false);
         let mut incoming = Incoming::new(state.node.replica.memory());
         let mut ahead = ReadAhead::new(state.node.replica.memory());
@@ -149,6 +158,14 @@ impl Session {
             decoder.set_limits(state.node.limits(&connection));
             let taken =
                 dispatch_buffered(stream, decoder, state, window, postponed.take(), &mut incoming).await?;
+            if matches!(taken, Progress::Blocked) {
+                if connection.traffic.commands.get() > pipeline_start + 1 {
+                    connection.blocking.is_pipelined.set(true);
+                }
+                if connection.is_relayed() && !connection.peer.has_short_keepalive.replace(true) {
+                    stream.set_keepalive(Keepalive::after(RELAY_KEEPALIVE))?;
+                }
+            }
             let awaits_exec = state.take_held_bytes() == Some(connection.output.bytes());
             if submit_gathered(stream, state).await? {
                 until_replied(stream, decoder, &connection, &state.node).await?;
@@ -223,6 +240,10 @@ impl Session {
             }
             if connection.in_flight.is_empty() {
                 window = connection.in_flight.next_window();
+                if decoder.unparsed().is_some_and(<[u8]>::is_empty) {
+                    pipeline_start = connection.traffic.commands.get();
+                    connection.blocking.is_pipelined.set(false);
+                }
                 // A pipeline has been answered.
                 if std::mem::replace(&mut commands_seen, connection.traffic.commands.get()) != commands_seen {
                     streak =

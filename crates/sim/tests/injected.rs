@@ -29,6 +29,7 @@ mod lost_group;
 mod migration;
 mod missing_files;
 mod non_hosting;
+mod outdated_logs;
 mod patterns;
 mod proxies;
 mod region_repair;
@@ -231,6 +232,7 @@ subjects! {
     };
     witnesses: witnesses::SCENARIOS, |_| Promise::Heals;
     lost_group: lost_group::SCENARIOS, |_| Promise::Heals;
+    outdated_logs: outdated_logs::SCENARIOS, |_| Promise::Heals;
     scale_out: scale_out::SCENARIOS, |bug| match bug {
         Bug::ForwardedReadSkipsReadIndex
         | Bug::ForwardedReadIgnoresLock
@@ -296,7 +298,10 @@ subjects! {
     health: health::SCENARIOS, |_| Promise::AccurateHealth;
     disk_space: disk_space::SCENARIOS, |_| Promise::Heals;
     blocking: blocking::SCENARIOS, |_| Promise::NoLostAck;
-    upgrades: upgrades::SCENARIOS, |_| Promise::Heals;
+    upgrades: upgrades::SCENARIOS, |bug| match bug {
+        Bug::UpgradeWithoutAllMembers => Promise::Heals,
+        _ => Promise::NoLostAck,
+    };
     subscribers: subscribers::SCENARIOS, |bug| match bug {
         Bug::MessageSentAgain | Bug::SubscribersOutliveNode | Bug::NotificationOnGatewayOnly => {
             Promise::Messages

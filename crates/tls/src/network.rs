@@ -299,6 +299,10 @@ impl Duplex for PeekedStream {
     fn reregister(&mut self) -> io::Result<()> {
         self.stream.reregister()
     }
+
+    fn set_keepalive(&mut self, keepalive: Keepalive) -> io::Result<()> {
+        self.stream.set_keepalive(keepalive)
+    }
 }
 
 impl AsyncRead for PeekedStream {

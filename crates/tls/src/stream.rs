@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use quorate_env::{Duplex, Stream, TlsPeer};
+use quorate_env::{Duplex, Keepalive, Stream, TlsPeer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::{TlsStream, rustls};
 
@@ -64,6 +64,10 @@ impl Duplex for EncryptedStream {
             TlsStream::Client(stream) => stream.get_mut().0.reregister(),
             TlsStream::Server(stream) => stream.get_mut().0.reregister(),
         }
+    }
+
+    fn set_keepalive(&mut self, keepalive: Keepalive) -> io::Result<()> {
+        self.stream.get_mut().0.set_keepalive(keepalive)
     }
 }
 

@@ -105,17 +105,22 @@ fn poll_remote_shards(node: &Rc<Gateway>) {
     }
 }
 
-/// Fetches the marks of some keys from the leader of their shard.
+/// Fetches the marks of some sorted keys from the leader of their shard.
 async fn poll_shard(node: Rc<Gateway>, shard: usize, wait_keys: Vec<WaitKey>) {
     let blocked_clients = &node.txn_state.blocked_clients;
     let replica = &node.shards.opened()[shard];
     let index_before = replica.with_keyspace(|k| k.index());
     let marks = replica.may_serve(wait_keys.clone()).await.unwrap_or_default();
+    // A client that has blocked without locks may have missed a write from before this poll (R38).
+    let is_left_out = |wait_key: &WaitKey| {
+        node.shards.of(&wait_key.1) == shard && wait_keys.binary_search(wait_key).is_err()
+    };
+    let has_new_keys = blocked_clients.queues.borrow().keys().any(is_left_out);
     blocked_clients.remote_marks.borrow_mut().extend(wait_keys.into_iter().zip(marks));
     blocked_clients.polling.borrow_mut().remove(&shard);
 
     // A change during the poll has started no other poll, and the marks may not include it.
-    if index_before != replica.with_keyspace(|k| k.index()) {
+    if has_new_keys || index_before != replica.with_keyspace(|k| k.index()) {
         blocked_clients.schedule_scan();
     }
     blocked_clients.changed.notify_one();
@@ -198,7 +203,7 @@ impl BlockedClient {
     /// no later write is missed (R38).
     ///
     /// Keys in non-hosted shards may change after a try without locks. Such a try passes their marks from
-    /// before it.
+    /// before it. A pop needs none, because any element wakes it.
     pub(crate) fn enqueue(&self, marks_before: Option<&[ReadyMark]>) {
         let blocked_clients = &self.node.txn_state.blocked_clients;
         for (at, wait_key @ (_, key, _)) in self.wait_keys.iter().enumerate() {
@@ -242,6 +247,11 @@ impl BlockedClient {
     /// Backs off because the keys are locked. `Some` is the reason to stop blocking.
     pub(crate) async fn back_off(&self) -> Option<UnblockReason> {
         quorate_env::timeout(RETRY_INTERVAL, self.client.unblock_requested()).await.ok()
+    }
+
+    /// When the command's timeout expires, if it has one.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.until
     }
 
     /// Whether the command's timeout has expired.

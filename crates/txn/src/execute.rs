@@ -9,14 +9,14 @@ use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, inject, is_injected};
 use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{
-    AllKeys, BlockedCommand, CommandError, Element, RunResult, ShardSet, UnblockReason, WRITES_TOO_LARGE,
+    AllKeys, BlockedCommand, COPIES_TOO_LARGE, CommandError, Element, RunResult, ShardSet, UnblockReason,
+    WRITES_TOO_LARGE,
 };
-use quorate_replica::Failure;
+use quorate_replica::{Failure, Replica};
 
 use crate::blocking::BlockedClient;
-use crate::gateway::Gateway;
 use crate::read::{self, ReadResult};
-use crate::remote_read::{RemoteReads, TOO_LARGE};
+use crate::remote_read::{RemoteReads, TOO_LARGE, TOO_MANY_ROUNDS};
 use crate::request::{Keys, Replies, Request, RunInput};
 use crate::two_phase_commit::{Attempt, CONFLICT, LockRequest, TxnError};
 
@@ -24,6 +24,8 @@ use crate::two_phase_commit::{Attempt, CONFLICT, LockRequest, TxnError};
 const ROUNDS_MAX: usize = 8;
 /// A transaction with more keys than this locks all shards.
 const KEYS_MAX: usize = 1000;
+/// A transaction that still lacks keys after this many discovery runs loads all keys.
+const DISCOVERIES_MAX: usize = 4;
 /// The approximate backoff after the first lock conflict, in microseconds.
 const BACKOFF_US_MIN: u64 = 200;
 /// The backoff doubles with each conflict, up to about this many microseconds.
@@ -37,8 +39,14 @@ pub(crate) async fn run(mut request: Rc<Request>) {
         // Taken before the try, so that a write during a try without locks wakes the client (R38).
         let remote_marks = blocked_client.as_ref().map(BlockedClient::remote_marks).unwrap_or_default();
 
-        let without_locks =
-            if read::is_blocking_read(&request) { read::run(&request).await } else { ReadResult::NeedsLocks };
+        let without_locks = if read::is_blocking_read(&request) {
+            read::run(&request).await
+        } else if blocked_client.is_none() && read::is_blocking_pop(&request) {
+            // One attempt before the lock queue, in which the consumers would take turns.
+            read::run_empty_pop(&request, Instant::now()).await
+        } else {
+            ReadResult::NeedsLocks
+        };
         let (waits, marks_before) = match without_locks {
             ReadResult::Replied => return,
             ReadResult::Blocks(waits) => (waits, Some(&remote_marks[..])),
@@ -90,7 +98,17 @@ async fn run_with_retries(
     let mut needs = LockSet { keys, all, shards: BTreeSet::new() };
     let mut backoff_us = BACKOFF_US_MIN;
     let mut has_backed_off = false;
+    let pop_deadline = empty_pop_deadline(request, blocked_client);
     loop {
+        // Another consumer may have taken the element while this one was queued, or has backed off.
+        if let Some(until) = pop_deadline.filter(|until| Instant::now() < *until) {
+            match read::run_empty_pop(request, until).await {
+                ReadResult::Replied => return None,
+                ReadResult::Blocks(waits) => return Some(waits),
+                ReadResult::NeedsLocks => {}
+            }
+        }
+
         let mut txn = Attempt::new(node, age_ms);
         let outcome = attempt(request, &mut txn, &mut needs).await;
         // Before any wait, so that there are no deadlocks (R32).
@@ -103,6 +121,13 @@ async fn run_with_retries(
                 // A rerouted command would queue behind this ticket.
                 drop(ticket);
                 request.execute_individually().await;
+            }
+            Err(TxnError::Failed(error)) if fails_job(&error) && request.runs_job() => {
+                // Without a recorded failure, the job would lock all shards again every second.
+                request.job_failure.get_or_init(|| error);
+                request.start_timeout_at(Instant::now());
+                needs = LockSet { keys: keys_to_lock(request), all: None, shards: BTreeSet::new() };
+                continue;
             }
             Err(TxnError::Failed(error)) => request.fail(&error),
             // An earlier try found nothing, so a null reply is correct at the timeout.
@@ -136,8 +161,19 @@ async fn run_with_retries(
     }
 }
 
+/// Until when a blocking pop that finds its keys empty tries without locks. `None` for any other request.
+fn empty_pop_deadline(request: &Request, blocked_client: Option<&BlockedClient>) -> Option<Instant> {
+    if !read::is_blocking_pop(request) {
+        return None;
+    }
+
+    // The lock queue has left twice this time.
+    let deadline = Instant::now() + request.node.config.write_timeout() / 10;
+    Some(blocked_client.and_then(BlockedClient::deadline).map_or(deadline, |until| until.min(deadline)))
+}
+
 /// The keys that a request names or watches, and those to which their changes are captured.
-fn keys_to_lock(request: &Request) -> Keys {
+pub(crate) fn keys_to_lock(request: &Request) -> Keys {
     let mut keys = request.keys();
     let capture_targets: Vec<_> = request
         .node
@@ -149,7 +185,13 @@ fn keys_to_lock(request: &Request) -> Keys {
 
 /// Whether an error is about a size limit, which the commands of a pipeline may meet one by one.
 fn is_too_large(error: &CommandError) -> bool {
-    [TOO_LARGE, WRITES_TOO_LARGE].contains(error)
+    [TOO_LARGE, WRITES_TOO_LARGE, COPIES_TOO_LARGE].contains(error)
+}
+
+/// Whether an error is about a limit that a job would exceed again. The workspace itself fails a job whose
+/// writes are too large.
+fn fails_job(error: &CommandError) -> bool {
+    [COPIES_TOO_LARGE, TOO_LARGE, TOO_MANY_ROUNDS].contains(error)
 }
 
 /// Whether the request is known to change state that all shards share. SCRIPT is excluded: SCRIPT LOAD
@@ -172,11 +214,11 @@ struct LockSet {
 
 impl LockSet {
     /// Changes to locks on all shards, or to loading all keys, if that is cheaper than further rounds.
-    fn escalate(&mut self, node: &Gateway, round: usize, remote_reads: &RemoteReads) {
+    fn escalate(&mut self, request: &Request, round: usize, remote_reads: &RemoteReads) {
         if round >= ROUNDS_MAX || self.keys.len() > KEYS_MAX {
             self.all = self.all.max(Some(AllKeys::Locked));
         }
-        if self.all.is_some() && remote_reads.are_all_keys_worth_fetching(node) {
+        if self.all.is_some() && remote_reads.are_all_keys_worth_fetching(request) {
             self.all = Some(AllKeys::Loaded);
         }
     }
@@ -238,9 +280,13 @@ async fn lock_and_execute(
     let mut remote_reads = RemoteReads::default();
     let mut round = 0;
     loop {
-        needs.escalate(node, round, &remote_reads);
+        needs.escalate(request, round, &remote_reads);
         // Pushes that were held back behind a discarded reply must precede the next reply (R42).
         request.client.postpone();
+        if needs.all == Some(AllKeys::Loaded) && !request.may_copy_all_keys() {
+            return Err(TxnError::Failed(COPIES_TOO_LARGE));
+        }
+
         let locking = acquire_locks(request, txn, needs, &unlocked_keys, round);
         request.with_timeout(locking).await.map_err(TxnError::Failed)??;
         debug_assert!(needs.shards.is_subset(&txn.shards), "every known participant is locked");
@@ -261,8 +307,14 @@ async fn lock_and_execute(
         let (replies, ran, input) = request.run_to_end(input, txn.shards.clone(), run_in_workspace).await?;
         needs.keys = input.keys;
         remote_reads = input.remote_reads;
-        if ran.is_too_large {
-            return Err(TxnError::Failed(WRITES_TOO_LARGE));
+
+        // The keys may stem from a wrong guess. A discovery run finds out, and needs all shards.
+        if ran.lacks_memory && needs.all.is_none() && !node.shards.all().iter().any(Replica::is_non_hosting) {
+            needs.all = Some(AllKeys::Locked);
+            continue;
+        }
+        if ran.is_refused() {
+            return Err(TxnError::Failed(if ran.lacks_memory { COPIES_TOO_LARGE } else { WRITES_TOO_LARGE }));
         }
         needs.all = input.all.max(ran.needs_all);
 
@@ -325,25 +377,38 @@ async fn acquire_locks(
     if may_lack_shards { Err(CONFLICT) } else { Ok(()) }
 }
 
-/// Executes the request in the workspace. If all shards are locked, it reruns until no key is missing.
+/// Executes the request in the workspace. If all shards are locked and hosted, it finds the missing keys in a
+/// bounded number of runs.
 fn run_in_workspace(request: &Request, input: &mut RunInput) -> (Replies, RunResult) {
-    let count_all_keys = || request.node.shards.sum(|shard| shard.with_keyspace(|k| k.keys() as u64));
-    let mut loads_left = None;
+    let mut discoveries = 0;
     loop {
         let (replies, ran) = request.run(input);
         let needs_messages = ran.needs_remote || !input.remote_reads.is_empty();
-        if input.all.is_none() || ran.is_complete() || ran.is_too_large || needs_messages {
+        let may_have_wrong_keys = ran.lacks_memory && discoveries == 0 && input.all == Some(AllKeys::Locked);
+        let is_refused = ran.is_refused() && !may_have_wrong_keys;
+        if input.all.is_none() || ran.is_complete() || is_refused || needs_messages {
             return (replies, ran);
         }
         input.keys.extend(ran.missing.into_iter().map(Rc::from));
-        input.all = input.all.max(ran.needs_all);
 
-        // A script that follows a chain of keys reruns once per key. When the reruns have loaded as many keys
-        // as there are, it is cheaper to load them all.
-        let loads_left = loads_left.get_or_insert_with(count_all_keys);
-        *loads_left = loads_left.saturating_sub(input.keys.len() as u64);
-        if *loads_left == 0 {
-            input.all = input.all.max(Some(AllKeys::Loaded));
+        // A script may end at its first missing key, so ordinary runs would find its keys one by one.
+        if ran.needs_all != Some(AllKeys::Loaded) && discoveries < DISCOVERIES_MAX {
+            // The keys so far may stem from wrong guesses, and would be charged.
+            if discoveries == 0 {
+                input.keys = keys_to_lock(request);
+            }
+            discoveries += 1;
+            let found = request.discover_keys(input);
+            input.keys.extend(found.into_iter().map(Rc::from));
+
+            // Without a listing, the discovery run has guessed too.
+            if input.remote_reads.large.is_incomplete() {
+                return (replies, RunResult { needs_remote: true, ..RunResult::default() });
+            }
+        } else if request.may_copy_all_keys() {
+            input.all = Some(AllKeys::Loaded);
+        } else {
+            return (replies, RunResult { lacks_memory: true, ..RunResult::default() });
         }
     }
 }

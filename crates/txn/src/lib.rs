@@ -33,6 +33,7 @@
 //! | `blocking` | blocking commands on keys of several shards |
 //! | `load_keys` | stores the keys of a restore in a running cluster |
 //! | `consistent_cut` | a view of all shards at one instant |
+//! | `log_locks` | locks a log while its cluster version is raised |
 
 pub(crate) mod blocking;
 pub(crate) mod consistent_cut;
@@ -40,6 +41,7 @@ pub(crate) mod execute;
 mod gateway;
 mod load_keys;
 pub(crate) mod lock_queue;
+mod log_locks;
 pub mod read;
 pub mod remote_read;
 pub(crate) mod request;
@@ -64,12 +66,13 @@ pub use read::{read_barrier, watch};
 pub use resolve_locks::resolve_all_locks;
 pub use shared_locks::{PipelinePart, execute_pipeline};
 
-/// Starts the background tasks: lock resolution, pipelines, waking of blocked clients, and counting of
-/// evictable keys.
+/// Starts the background tasks: lock resolution, pipelines, waking of blocked clients, locks for upgrades,
+/// and counting of evictable keys.
 pub fn spawn_tasks(node: &Rc<Gateway>) {
     spawn_local(resolve_locks::run_lock_resolver(node.clone()));
     spawn_local(shared_locks::run_pipelines(node.clone()));
     spawn_local(blocking::wake_blocked_clients(node.clone()));
+    spawn_local(log_locks::serve_log_locks(node.clone()));
     let node = node.clone();
     spawn_local(async move { node.shards.count_while_full().await });
 }

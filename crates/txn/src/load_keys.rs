@@ -2,7 +2,7 @@
 //!
 //! Each chunk is one transaction. Log 0 records the number of the next chunk, so a repeated load skips what
 //! is done, a failed chunk stops the later ones, and a finished load cannot overwrite anything. Until the
-//! load has finished, sessions refuse commands on keys.
+//! load has finished, sessions refuse commands on keys, and no key is evicted.
 //!
 //! The transaction checks and advances that number under a lock. If it stalls and loses the lock to another
 //! load, it cannot commit (R25).
@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_keyspace::{CommandError, PENDING_KEYS_SETTING, open_chunk, progress_step};
+use quorate_keyspace::{CommandError, EvictionPolicy, PENDING_KEYS_SETTING, open_chunk, progress_step};
 
 use crate::gateway::Gateway;
 use crate::read::read_barrier;
@@ -50,6 +50,11 @@ pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8])
             Ordering::Equal => open_chunk(chunk, number).ok_or(DAMAGED)?,
         };
 
+        // Eviction begins when the load ends, and would remove restored keys.
+        if steps.is_empty() && !abandons && would_evict(node) {
+            return Err(CommandError::OOM);
+        }
+
         let mut txn = Attempt::new(node, age_ms);
         let outcome = store(node, &mut txn, id, next, &steps).await;
         txn.release(&outcome);
@@ -73,6 +78,12 @@ pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8])
             }
         }
     }
+}
+
+/// Whether a log is above `maxmemory` under a policy that evicts.
+fn would_evict(node: &Gateway) -> bool {
+    node.config.maxmemory_policy() != EvictionPolicy::NoEviction
+        && node.shards.all().iter().any(|log| log.memory_is_short())
 }
 
 /// The number of the chunk that the cluster waits for.

@@ -12,8 +12,8 @@ use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::Watch;
-use quorate_keyspace::command::{Command, Props, lookup, resolve};
-use quorate_keyspace::{BlockedCommand, CommandError, Element, KeyVersion, Keyspace, ShardSet};
+use quorate_keyspace::command::{Command, Flags, Props, lookup, resolve};
+use quorate_keyspace::{BlockedCommand, CommandError, Element, KeyVersion, Keyspace, ShardSet, keys_of};
 use quorate_replica::{Failure, Replica, WatchToken};
 
 use crate::gateway::Gateway;
@@ -29,6 +29,8 @@ const ATTEMPTS: usize = 3;
 const VERSIONS_MAX: usize = 32 << 10;
 /// How often to check whether a lock has been released.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The pause between two attempts of a blocking pop whose keys are empty, but locked.
+const POP_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A key that a read needs, with its database.
 pub(crate) type ReadKey = (usize, Rc<[u8]>);
@@ -73,7 +75,7 @@ impl Attempted {
 /// The result of an optimistic read.
 pub(crate) enum ReadResult {
     Replied,
-    /// A blocking read found nothing, and its hosted keys are still unchanged.
+    /// A blocking command found nothing, and its hosted keys are still unchanged.
     Blocks(BlockedCommand),
     /// No reply was sent, typically because the keys are locked or keep changing. The caller must take locks.
     NeedsLocks,
@@ -86,6 +88,29 @@ pub(crate) fn is_blocking_read(request: &Request) -> bool {
     resolve(&args).is_ok_and(|command| {
         command.has(Props::KEEPS_DATA) && !command.is_write() && command.may_block(&args)
     })
+}
+
+/// The keys from which a blocking pop may take an element. Empty for any other request.
+fn pop_sources(request: &Request) -> Vec<&[u8]> {
+    let Some(Element::Command { args, .. }) = request.only_element() else { return Vec::new() };
+    let Some(command) = lookup(args[0]).filter(|command| command.is_blocking_pop()) else {
+        return Vec::new();
+    };
+
+    // Only a move needs memory. Its second key is the destination.
+    let count = if command.flags.contains(Flags::DENYOOM) { 1 } else { usize::MAX };
+    keys_of(&args).take(count).collect()
+}
+
+pub(crate) fn is_blocking_pop(request: &Request) -> bool {
+    !pop_sources(request).is_empty()
+}
+
+/// Whether the request is a blocking pop that may find an element in keys with these versions. It must then
+/// take locks. A run before that would count twice in the statistics and in MONITOR.
+pub(crate) fn may_pop<'a>(request: &Request, versions: impl Iterator<Item = &'a KeyVersion>) -> bool {
+    let sources = BTreeSet::from_iter(pop_sources(request));
+    !sources.is_empty() && versions.filter(|seen| seen.existed).any(|seen| sources.contains(&seen.key[..]))
 }
 
 /// Whether an element is a script or a transaction.
@@ -150,6 +175,28 @@ pub(crate) async fn run_up_to(request: &Rc<Request>, attempts: usize) -> ReadRes
     ReadResult::NeedsLocks
 }
 
+/// Tries to let a blocking pop block without locks, because its keys are empty. Idle consumers that poll the
+/// same keys would otherwise lock each other out.
+///
+/// While the keys are locked, it repeats the attempt up to `until`. If it took locks instead, the attempts of
+/// the other consumers would fail too, and the keys would never be free again.
+pub(crate) async fn run_empty_pop(request: &Rc<Request>, until: Instant) -> ReadResult {
+    debug_assert!(is_blocking_pop(request), "any other write needs locks");
+    let Some(keys) = named_keys(request) else { return ReadResult::NeedsLocks };
+    loop {
+        match attempt(request, &keys).await {
+            Err(error) => {
+                request.fail(&error);
+                return ReadResult::Replied;
+            }
+            Ok(Attempted::Replied) => return ReadResult::Replied,
+            Ok(Attempted::Blocks(waits)) => return ReadResult::Blocks(waits),
+            Ok(Attempted::Changed) if Instant::now() < until => clock::sleep(POP_RETRY_INTERVAL).await,
+            Ok(_) => return ReadResult::NeedsLocks,
+        }
+    }
+}
+
 /// The keys that a request names or watches, in each database in which it may read them. `None` if a script
 /// or a transaction takes them beyond [`VERSIONS_MAX`].
 fn named_keys(request: &Request) -> Option<Vec<ReadKey>> {
@@ -193,6 +240,9 @@ async fn attempt_on_hosted(request: &Rc<Request>, keys: &[ReadKey]) -> Result<At
     let slot_map = node.shards.slot_map();
     let seen: Rc<[SeenKey]> = keys.iter().map(|key| SeenKey::now(node, key)).collect();
     let shards: BTreeSet<usize> = seen.iter().map(|seen| seen.shard).collect();
+    if may_pop(request, seen.iter().map(|seen| &seen.version)) {
+        return Ok(Attempted::NeedsLocks);
+    }
 
     // Behind the barrier, a key that is still unchanged had this version when the barrier began.
     request.with_timeout(read_barrier(node, shards.iter().copied())).await.flatten()?;
@@ -253,7 +303,8 @@ fn try_reply(request: &Request, seen: &[SeenKey], now_ms: u64) -> Attempted {
 /// Replies without the workspace if each element is a plain read of one shard. Otherwise does nothing and
 /// returns false.
 fn reply_from_single_shards(request: &Request, now_ms: u64) -> bool {
-    if is_blocking_read(request) || request.elements().any(|element| is_compound(&element)) {
+    let may_block = is_blocking_read(request) || is_blocking_pop(request);
+    if may_block || request.elements().any(|element| is_compound(&element)) {
         return false;
     }
     let node = &request.node;

@@ -1,6 +1,6 @@
 //! A cross-shard request: its commands, their execution in the workspace, and the delivery of their replies.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
@@ -12,9 +12,10 @@ use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::{BatchBuilder, Header, elements};
 use quorate_keyspace::command::resolve;
 use quorate_keyspace::{
-    AllKeys, CommandError, Element, Host, Keyspace, REFUSABLE_BYTES, Reply, RunResult, Workspace,
+    AllKeys, COPIED_KEY_BYTES, CommandError, Element, Host, Keyspace, REFUSABLE_BYTES, Reply, RunResult,
+    Workspace,
 };
-use quorate_replica::{Client, Failure, LocalStep, report_script_line};
+use quorate_replica::{Client, Failure, LocalStep, Replica, report_script_line};
 use tokio::sync::Notify;
 
 use crate::gateway::Gateway;
@@ -29,6 +30,10 @@ pub(crate) struct Request {
     locals: RefCell<Vec<LocalStep>>,
     /// From this instant the request has one `write-timeout` for all steps before its commit.
     since: Cell<Instant>,
+    /// See [`Self::copy_bytes_max`].
+    copy_bytes_max: OnceCell<u64>,
+    /// The request is a job that has exceeded a limit. Its next attempt only records this failure.
+    pub(crate) job_failure: OnceCell<CommandError>,
 }
 
 /// Key names. A lock covers its name in all databases.
@@ -74,6 +79,8 @@ impl Request {
             payload,
             locals: RefCell::new(locals),
             since: Cell::new(Instant::now()),
+            copy_bytes_max: OnceCell::new(),
+            job_failure: OnceCell::new(),
         })
     }
 
@@ -113,6 +120,40 @@ impl Request {
         elements.next().is_none().then_some(first)
     }
 
+    /// Whether the request executes the command of a job that a shard has deferred.
+    pub(crate) fn runs_job(&self) -> bool {
+        self.job_failure.get().is_none()
+            && matches!(self.only_element(), Some(Element::Command { args, .. }) if args[0] == b"\0call")
+    }
+
+    /// The memory for listings, and for copies of keys that the request does not name. It is measured once,
+    /// because they lower the free memory themselves.
+    pub(crate) fn copy_bytes_max(&self) -> u64 {
+        let measure = || self.node.shards.opened()[0].with_keyspace(Keyspace::host_allowance);
+        *self.copy_bytes_max.get_or_init(measure)
+    }
+
+    /// Whether a copy of all keys may fit, by the sizes of the shards. The workspace checks the exact charge.
+    pub(crate) fn may_copy_all_keys(&self) -> bool {
+        self.all_keys_bytes_min() <= self.copy_bytes_max()
+    }
+
+    /// Whether a copy of all keys fits even if its clones share no memory.
+    pub(crate) fn has_room_for_all_keys(&self) -> bool {
+        let cloned = self.node.shards.sum(|shard| 2 * shard.shard_size().bytes);
+        self.all_keys_bytes_min() + cloned <= self.copy_bytes_max()
+    }
+
+    fn all_keys_bytes_min(&self) -> u64 {
+        let of_shard = |shard: &Replica| {
+            let size = shard.shard_size();
+            // The keys of another node arrive as a snapshot, from which a keyspace is built.
+            let fetched = if shard.is_non_hosting() { 2 * size.bytes } else { 0 };
+            size.keys * COPIED_KEY_BYTES + fetched
+        };
+        self.node.shards.sum(of_shard)
+    }
+
     /// The keys that the request names or watches.
     pub(crate) fn keys(&self) -> Keys {
         let mut keys = Vec::new();
@@ -134,16 +175,10 @@ impl Request {
         let node = &self.node;
         let mut workspace = node.txn_state.workspace.borrow_mut();
 
-        // PUBLISH replies with the number of subscribers, which an internal command gives the workspace.
         let listeners = self.subscriber_counts();
-        let set_listeners = (!listeners.is_empty()).then(|| {
-            let words = listeners.iter().flatten().map(Vec::as_slice);
-            let args = std::iter::once(&b"\0listeners"[..]).chain(words).collect();
-            Element::Command { user: NODE_USER, follows: false, db: 0, args }
-        });
-        let internal = usize::from(set_listeners.is_some());
+        let elements = self.elements_to_run(&listeners);
+        let internal = usize::from(!listeners.is_empty());
         let mut collector = ReplyCollector { request: self, internal, replies: Replies::default() };
-        let elements: Vec<_> = set_listeners.into_iter().chain(self.elements()).collect();
 
         workspace.begin(node.shards.slot_map(), &elements);
         self.report_expired_keys(input);
@@ -163,10 +198,46 @@ impl Request {
         (collector.replies, ran)
     }
 
+    /// Runs the request only to find the keys that `input` lacks. All shards must be locked and hosted.
+    pub(crate) fn discover_keys(&self, input: &mut RunInput) -> Vec<Vec<u8>> {
+        let node = &self.node;
+        let mut workspace = node.txn_state.workspace.borrow_mut();
+        let listeners = self.subscriber_counts();
+        let elements = self.elements_to_run(&listeners);
+
+        workspace.begin(node.shards.slot_map(), &elements);
+        // There are no large keys, but the workspace needs the listings.
+        workspace.swap_remote_keys(&mut input.remote_reads.large);
+        let touched = self.load_keys(&mut workspace, input);
+
+        let header = self.header(input, &touched);
+        let found = Replica::with_keyspaces(node.shards.all(), |logs| workspace.discover(logs, &header));
+
+        workspace.swap_remote_keys(&mut input.remote_reads.large);
+        workspace.clear();
+        found
+    }
+
+    /// The elements of every run. The seed of an element depends on its position.
+    fn elements_to_run<'a>(&'a self, listeners: &'a [[Vec<u8>; 3]]) -> Vec<Element<'a>> {
+        // PUBLISH replies with the number of subscribers, which an internal command gives the workspace.
+        let set_listeners = (!listeners.is_empty()).then(|| {
+            let words = listeners.iter().flatten().map(Vec::as_slice);
+            let args = std::iter::once(&b"\0listeners"[..]).chain(words).collect();
+            Element::Command { user: NODE_USER, follows: false, db: 0, args }
+        });
+        set_listeners.into_iter().chain(self.elements()).collect()
+    }
+
     /// Loads the keys of `input` into the workspace. Returns the shards of the named keys, and the base.
     fn load_keys(&self, workspace: &mut Workspace, input: &RunInput) -> BTreeSet<usize> {
         let node = &self.node;
         let shards = node.shards.all();
+        match self.job_failure.get() {
+            Some(error) => workspace.fail_job(error.clone()),
+            None => workspace.limit_copies(input.remote_reads.room(self)),
+        }
+
         let mut touched = BTreeSet::from([input.base]);
         for key in &input.keys {
             let shard = node.shards.of(key);

@@ -12,9 +12,11 @@ use std::rc::Rc;
 
 use futures_util::future::{try_join, try_join_all};
 use quorate_inject::inject;
-use quorate_keyspace::{CommandError, Element, KeyVersion, Keyspace};
+use quorate_keyspace::{COPIES_TOO_LARGE, CommandError, Element, KeyVersion, Keyspace};
 
-use crate::read::{Attempted, ReadKey, is_compound, read_barrier, runs_without_locks};
+use crate::read::{
+    Attempted, ReadKey, is_blocking_pop, is_compound, may_pop, read_barrier, runs_without_locks,
+};
 use crate::remote_read::{RemoteReads, TOO_LARGE, remote_read_for};
 use crate::request::{Request, RunInput};
 use crate::two_phase_commit::TxnError;
@@ -26,8 +28,10 @@ type Versions = BTreeMap<usize, Vec<KeyVersion>>;
 pub(crate) async fn attempt(request: &Rc<Request>, keys: &[ReadKey]) -> Result<Attempted, CommandError> {
     match read_and_confirm(request, keys).await {
         Ok(attempted) => Ok(attempted),
-        // With locks, a large pipeline is executed command by command.
-        Err(TxnError::Failed(error)) if error == TOO_LARGE => Ok(Attempted::NeedsLocks),
+        // With locks, a large pipeline is executed command by command, and declared keys are not charged.
+        Err(TxnError::Failed(error)) if error == TOO_LARGE || error == COPIES_TOO_LARGE => {
+            Ok(Attempted::NeedsLocks)
+        }
         Err(TxnError::Failed(error)) => Err(error),
         Err(_) => Ok(Attempted::Changed),
     }
@@ -49,6 +53,11 @@ async fn read_and_confirm(request: &Rc<Request>, keys: &[ReadKey]) -> Result<Att
         by_shard.keys().all(|shard| versions.contains_key(shard)),
         "every shard that is read confirms its keys"
     );
+    // A leader executes a write on its large value only under a lock.
+    let may_write_remotely = is_blocking_pop(request) && !remote_reads.large.is_empty();
+    if may_write_remotely || may_pop(request, versions.values().flatten()) {
+        return Ok(Attempted::NeedsLocks);
+    }
     add_watches(request, &mut versions);
 
     // No shard may have seen a later time, at which it has reported a key as expired.
@@ -94,19 +103,20 @@ async fn take_versions(
     let places =
         |shard: &usize| by_shard.get(shard).into_iter().flatten().map(|(db, key)| (*db, key.to_vec()));
 
+    let mut reads = RemoteReads::default();
+    let share = reads.answer_room(request) / remote.len().max(1);
     let fetch = async |shard: &usize| {
         let names: BTreeSet<_> = places(shard).map(|(_, key)| key).collect();
-        let wanted = remote_read_for(request, Some(names.into_iter().collect()));
+        let wanted = remote_read_for(request, Some(names.into_iter().collect()), share);
         replicas[*shard].read_current(wanted, node.config.fetch_value_max(), places(shard).collect()).await
     };
     let both = try_join(try_join_all(remote.iter().map(fetch)), read_barrier(node, hosted.iter().copied()));
     let (fetched, ()) = request.with_timeout(both).await.flatten().map_err(TxnError::Failed)?;
 
     let mut versions = Versions::new();
-    let mut reads = RemoteReads::default();
     for (shard, (read, of_shard)) in remote.into_iter().zip(fetched) {
         let (snapshot, large) = read.ok_or(TxnError::Failed(TOO_LARGE))?;
-        reads.add_part(node, shard, snapshot).await?;
+        reads.add_charged_part(node, shard, snapshot).await?;
         reads.large.add(large);
         versions.insert(shard, of_shard);
     }

@@ -135,7 +135,18 @@ impl Attempt {
                 error => return Err(TxnError::Failed(error_of(error))),
             }
         }
-        outcome
+        outcome.and_then(|()| self.check_cluster_versions())
+    }
+
+    /// Fails with a retry while the locked shards have different cluster versions, because each would give
+    /// the writes its own meaning. No shard changes its version while it has a lock (R234).
+    fn check_cluster_versions(&self) -> Result<(), TxnError> {
+        inject!(CommitAcrossVersions => return Ok(()));
+
+        let level_of = |shard: &usize| self.node.shards.opened()[*shard].with_keyspace(|k| k.level().level);
+        let mut levels = self.shards.iter().map(level_of);
+        let first = levels.next();
+        if levels.all(|level| Some(level) == first) { Ok(()) } else { Err(CONFLICT) }
     }
 
     /// Confirms that all granted locks were held at the same instant. This is so if the coordinator shard

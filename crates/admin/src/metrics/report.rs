@@ -99,7 +99,7 @@ impl SharedStats {
                 newest_base_ms: window.map(|window| window.newest_base_ms),
                 base_backups: window.map(|window| window.base_backups),
                 stored_bytes: window.map(|window| window.stored_bytes),
-                upload: stats.backups.snapshot,
+                upload: stats.backups.snapshot.filter(|(_, total)| *total > 0),
             },
             samples,
         };

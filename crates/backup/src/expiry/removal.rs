@@ -54,12 +54,12 @@ impl Saver {
         }
 
         for marker in listing.keys.iter().filter(|marker| marker.base < first) {
-            self.store.remove(&marker.to_string())?;
+            self.writable()?.remove(&marker.to_string())?;
         }
         for marker in &listing.set_backs {
             let oldest_log = listing.files.keys().find(|name| is_log(name) && name.shard == marker.shard);
             if oldest_log.is_none_or(|log| log.first > Some(marker.last)) {
-                self.store.remove(&set_back_name(marker))?;
+                self.writable()?.remove(&set_back_name(marker))?;
             }
         }
         self.record_start(listing, &first)
@@ -67,9 +67,9 @@ impl Saver {
 
     fn remove_file(&self, name: &Name) -> anyhow::Result<()> {
         let file = name.to_string();
-        self.store.remove(&file)?;
+        self.writable()?.remove(&file)?;
         if name.is_backup() {
-            self.store.remove(&positions::file_name(&self.store, name))?;
+            self.writable()?.remove(&positions::file_name(&self.store, name))?;
             tracing::info!("{}: removed", self.store.display_path(&file));
         }
         Ok(())
@@ -81,13 +81,13 @@ impl Saver {
         let has_daily_backup = listing.files.keys().any(|name| name.is_backup() && name < first);
         let new = start_name(first);
         if has_daily_backup && !listing.log_starts.iter().any(|start| start_name(start) == new) {
-            self.store.put(&new, b"")?;
+            self.writable()?.put(&new, b"")?;
         }
 
         for file in listing.log_starts.iter().filter(|start| *start < first).map(start_name) {
             // A start file names its backup without the packing, so it can sort before that same backup.
             if file != new {
-                self.store.remove(&file)?;
+                self.writable()?.remove(&file)?;
             }
         }
         Ok(())

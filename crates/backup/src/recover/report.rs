@@ -6,7 +6,9 @@ use std::process::ExitCode;
 
 use quorate_env::calendar::utc;
 use quorate_replica::recovery::point_in_time::DeletionReport;
-use quorate_replica::recovery::unsafe_recovery::{ConsistentCut, Inspection, NewCluster, PartialTransaction};
+use quorate_replica::recovery::unsafe_recovery::{
+    ConsistentCut, Inspection, NewCluster, PartialTransaction, ShardCut,
+};
 use serde_json::{Value, json};
 
 use crate::cli;
@@ -91,6 +93,19 @@ pub(super) fn entry_as_json((term, index): (u64, u64)) -> Value {
     json!({"term": term, "index": index})
 }
 
+pub(super) fn cut_as_json(cut: &ShardCut) -> Value {
+    json!({"last": entry_as_json(cut.last), "kept": cut.kept, "time_ms": cut.time_ms})
+}
+
+/// The end of a shard's line, if the cut drops entries of its log.
+pub(super) fn describe_dropped(cut: &ShardCut) -> String {
+    let (_, index) = cut.last;
+    match index.saturating_sub(cut.kept) {
+        0 => String::new(),
+        count => format!(", without the last {count} entries, which other shards do not reach"),
+    }
+}
+
 /// The report of `--json`. `new` is the result of `--accept-loss`.
 pub(super) fn as_json(found: &Inspection, ends: &ConsistentCut, new: Option<&NewCluster>) -> Value {
     let members = Vec::from_iter(found.members.iter().map(|(id, member)| {
@@ -107,10 +122,7 @@ pub(super) fn as_json(found: &Inspection, ends: &ConsistentCut, new: Option<&New
             "cut": new.cut.is_some(),
         })
     });
-    let shards = ends
-        .shards
-        .iter()
-        .map(|end| json!({"last": entry_as_json(end.last), "kept": end.kept, "time_ms": end.time_ms}));
+    let shards = ends.shards.iter().map(cut_as_json);
     let halved = ends
         .partial
         .iter()
@@ -156,10 +168,7 @@ pub(super) fn describe_shards(ends: &ConsistentCut) -> String {
     for (shard, end) in ends.shards.iter().enumerate() {
         let (term, index) = end.last;
         let _ = write!(text, "shard {shard:<12} term {term}, index {index}; kept up to {}", utc(end.time_ms));
-        let _ = match index.saturating_sub(end.kept) {
-            0 => writeln!(text),
-            cut => writeln!(text, ", without the last {cut} entries, which other shards do not reach"),
-        };
+        let _ = writeln!(text, "{}", describe_dropped(end));
     }
 
     for half in &ends.partial {

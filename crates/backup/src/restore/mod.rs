@@ -17,7 +17,7 @@ use quorate_replica::recovery::predecessor::Predecessor;
 use quorate_replica::recovery::restore::restore_replacing;
 use quorate_replica::{LOG_AHEAD_MS_MAX, Secret};
 
-use crate::recover::print_deletions;
+use crate::recover::{if_incomplete, print_deletions};
 use crate::{cli, location};
 
 /// Runs `quorate restore`.
@@ -36,10 +36,7 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
         return verify(&env, command);
     }
     if let (Some(into), Some(pattern)) = (&command.into, &command.pattern) {
-        keys::run(command, into, pattern, || {
-            let Opened { source, mut condition } = open_source(&env, command)?;
-            load_state(&env, source, command, &mut condition)
-        })?;
+        keys::run(command, into, pattern, || load_keys(&env, command))?;
     } else {
         restore_cluster(&env, command)?;
     }
@@ -179,6 +176,11 @@ fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
     if gaps.iter().any(|gap| gap.to_ms.is_none()) {
         condition = "partial";
     }
+    let is_joining = state.check_not_joining().is_err();
+    if is_joining {
+        print_note("the newest state is that of an unfinished QUORATE REGION JOIN".to_owned());
+        condition = "partial";
+    }
     if is_unconfirmed {
         print_note(
             "the newest log files do not identify their history, as in releases up to 0.2.0. If the \
@@ -203,7 +205,7 @@ fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
     lines.extend(gaps.iter().map(ToString::to_string).chain(faults.iter().cloned()));
     writeln!(io::stdout(), "{}", lines.join("\n"))?;
 
-    ensure!(gaps.is_empty() && faults.is_empty(), "{} is incomplete or damaged", command.from);
+    ensure!(gaps.is_empty() && faults.is_empty() && !is_joining, "{} is incomplete or damaged", command.from);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -235,6 +237,24 @@ fn load_state(
 ) -> anyhow::Result<Keyspace> {
     let mut note = |remark| print_remark(&remark, condition);
     Ok(point_in_time::state_at_with_notes(env, source, target(command), &mut note)?)
+}
+
+/// Loads the state whose keys `--into` restores. With `--partial`, the directories may lack shards.
+fn load_keys(env: &Env, command: &cli::Restore) -> anyhow::Result<Keyspace> {
+    let Opened { source, mut condition } = open_source(env, command)?;
+    let copies = match source {
+        RecoverySource::Nodes(copies) if copies.is_incomplete() => copies,
+        RecoverySource::Node(dir) => match if_incomplete(env, &dir)? {
+            Some(copies) => copies,
+            None => return load_state(env, RecoverySource::Node(dir), command, &mut condition),
+        },
+        complete => return load_state(env, complete, command, &mut condition),
+    };
+    if !command.partial {
+        // The refusal names the missing shard.
+        return load_state(env, RecoverySource::Nodes(copies), command, &mut condition);
+    }
+    Ok(copies.surviving_keys(env, target(command), &mut |remark| print_note(remark.to_string()))?)
 }
 
 /// Removes `maxmemory` from the state of a spread cluster. It is the limit for the share of one node, and the

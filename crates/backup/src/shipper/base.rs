@@ -32,6 +32,15 @@ pub(super) struct Retry {
     delay: Duration,
 }
 
+/// The delay after a failure. A refusal with LOADING, as during a JOIN, has cost no snapshot.
+fn next_delay(last: Option<Duration>, error: &anyhow::Error) -> Duration {
+    let is_loading = format!("{error:#}").contains("LOADING ");
+    match last {
+        Some(last) if !is_loading => (last * 2).min(RETRY_DELAY_MAX),
+        _ => RETRY_DELAY_MIN,
+    }
+}
+
 /// A base backup that is being uploaded.
 pub(super) struct Uploading<'scope, 'env> {
     pub(super) job: Job<'scope, anyhow::Result<Upload<'env>>>,
@@ -166,6 +175,7 @@ impl Shipper<'_, '_> {
         let positions = upload.positions.clone();
         let Upload { complete_ms, taken_ms, .. } = upload;
         let bytes = self.saver.publish(upload, &ids)?;
+        // The backup is visible now, so even an abandoned shipper completes it.
         for mark in &positions[1..] {
             self.saver.store.put(&mark.to_string(), b"")?;
         }
@@ -186,8 +196,8 @@ impl Shipper<'_, '_> {
         }
         // The log of a shard may have developed a gap after this backup started.
         self.needs_base = self.cursors.iter().any(|cursor| cursor.end.is_none());
-        self.saver.progress.update(|stats| stats.snapshot = None);
         self.report_complete(self.log_complete_ms().unwrap_or(0).max(complete_ms));
+        self.saver.progress.update(|stats| stats.snapshot = None);
         Ok(())
     }
 
@@ -205,8 +215,22 @@ impl Shipper<'_, '_> {
             stats.snapshot = None;
         });
 
-        let delay = self.retry.map_or(RETRY_DELAY_MIN, |last| (last.delay * 2).min(RETRY_DELAY_MAX));
+        let delay = next_delay(self.retry.map(|last| last.delay), &error);
         self.retry = Some(Retry { failed_at: Instant::now(), delay });
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[test]
+    fn the_delay_doubles_unless_the_node_is_loading() {
+        let after = |error: anyhow::Error| next_delay(Some(RETRY_DELAY_MIN), &error.context("no snapshot"));
+        assert_eq!(after(anyhow!("the disk is full")), 2 * RETRY_DELAY_MIN);
+        assert_eq!(after(anyhow!("LOADING this region is loading its first copy")), RETRY_DELAY_MIN);
     }
 }

@@ -8,7 +8,7 @@ use quorate_inject::inject;
 use quorate_replica::backup::log_archive::Name;
 
 use super::Shipper;
-use crate::chain::BaseBackup;
+use crate::chain::{BaseBackup, is_log};
 use crate::listing::Listing;
 use crate::positions::Position;
 use crate::progress::WarningKind;
@@ -131,9 +131,19 @@ impl<'scope> Shipper<'scope, '_> {
         let expected =
             known.as_ref().map(BaseBackup::name).or(listing.missing.iter().find(|it| it.is_backup()));
         self.check_chain(&listing, expected, written);
+        self.check_head(&listing.heads);
 
         let window = RestorableWindow::of(&listing).filter(|_| !self.needs_base);
         self.saver.progress.update(|stats| stats.window = window);
+    }
+
+    /// Has the head file written again if it ends before the log. An earlier shipper may have written it
+    /// late, or not at all, and a restore would take that for an unfinished upload.
+    fn check_head(&mut self, head: &[Name]) {
+        let is_named = |end: &Name| head.iter().any(|name| name.shard == end.shard && name.last >= end.last);
+        let mut ends = self.cursors.iter().filter_map(|cursor| cursor.end.as_ref());
+        let is_behind = ends.any(|end| is_log(end) && !is_named(end));
+        self.is_head_stale |= is_behind;
     }
 
     fn schedule_check(&mut self, listing: &Listing) {

@@ -128,6 +128,9 @@ impl Shipper<'_, '_> {
             *end = name;
             self.log_written = Some(Instant::now());
             self.is_head_stale = true;
+            if !self.needs_base {
+                self.saver.progress.update(|stats| stats.saved_at = Some(Instant::now()));
+            }
         }
 
         // The nodes purge their logs up to these positions, so they may cover only what is in the location.
@@ -147,7 +150,8 @@ impl Shipper<'_, '_> {
 
         for end in self.cursors.iter().filter_map(|cursor| cursor.end.as_ref()) {
             if is_log(end) && end.time > future && self.set_backs.insert((end.shard, end.last)) {
-                self.saver.store.put(&set_back_name(&Name { time: stamp(now_ms), ..end.clone() }), b"")?;
+                let marker = Name { time: stamp(now_ms), ..end.clone() };
+                self.saver.writable()?.put(&set_back_name(&marker), b"")?;
             }
         }
         Ok(())
@@ -163,7 +167,8 @@ impl Shipper<'_, '_> {
 
         let logs = self.cursors.iter().filter_map(|cursor| cursor.end.as_ref()).filter(|end| is_log(end));
         let newest: Vec<&Name> = self.base.iter().map(BaseBackup::name).chain(logs).collect();
-        write_head(&self.saver.store, &newest, self.base.as_ref().map(|base| base.sizes(&self.sizes)))?;
+        let sizes = self.base.as_ref().map(|base| base.sizes(&self.sizes));
+        write_head(self.saver.writable()?, &newest, sizes)?;
         self.head_written = Some(Instant::now());
         Ok(())
     }

@@ -133,7 +133,10 @@ impl Shipper<'_, '_> {
         for position in ends {
             match compare(source, position).await? {
                 Relation::Foreign => return Ok(Some(position)),
-                Relation::Pending => anyhow::bail!("this node lags behind the files in the location"),
+                Relation::Pending => anyhow::bail!(
+                    "log {} has no majority, or this node lags behind its files in the location",
+                    position.shard
+                ),
                 Relation::Own | Relation::Unknown => {}
             }
         }
@@ -164,6 +167,7 @@ impl Shipper<'_, '_> {
         source: &mut impl Source,
         foreign: Position,
     ) -> anyhow::Result<()> {
+        self.saver.writable()?;
         self.require_base();
         self.cursors.clear();
         source.leave_chain(&self.cluster).await?;

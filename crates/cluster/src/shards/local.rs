@@ -14,7 +14,7 @@ use quorate_keyspace::command::Command;
 use quorate_keyspace::{
     INITIAL_VOTERS_PREFIX, Keyspace, SHARDS_MAX, ShardSet, SlotMap, Usage, log_generation,
 };
-use quorate_replica::{NodeId, Options, Replica, ShardSize, Stats, on_executor};
+use quorate_replica::{DiskPressure, NodeId, Options, Replica, ShardSize, Stats, on_executor};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_local;
 
@@ -352,18 +352,28 @@ impl Shards {
     }
 
     /// If the shared log exceeds `most` bytes, makes the shard that pins its oldest segment compact its log.
-    /// Otherwise a rarely written shard would retain the log of all the others (R48).
+    /// Otherwise a rarely written shard would retain the log of all the others (R48). Under disk pressure,
+    /// the limit follows the cost of that shard's snapshot instead.
     pub fn limit_log_size(&self, most: u64) {
         // A witness applies `follower-log-max` to all logs together only if a data node misses them together.
         let voters = Vec::from_iter(self.running().iter().map(|shard| shard.consensus().view().voters));
         let share_voters = voters.iter().all(|of_shard| *of_shard == voters[0]);
         self.running().iter().for_each(|shard| shard.set_logs_share_voters(share_voters));
 
-        // Large shards retain that much log anyway, and their snapshots would cost more than they free.
-        let most = most.max(2 * self.sum(Replica::snapshot_bytes));
-        let stats = self.opened()[0].consensus().log().stats();
+        let first = self.opened()[0].consensus();
+        let stats = first.log().stats();
         let holder = stats.held_by.and_then(|shard| self.running().get(shard.number() as usize));
-        if let Some(holder) = holder.filter(|_| self.is_multi_shard() && stats.bytes_on_disk > most) {
+        let Some(holder) = holder.filter(|_| self.is_multi_shard()) else { return };
+
+        let least = most.min(2 * first.log().segment_bytes());
+        let most = match first.disk_pressure() {
+            // Large shards retain that much log anyway, and their snapshots would cost more than they free.
+            DiskPressure::None => most.max(2 * self.sum(Replica::snapshot_bytes)),
+            DiskPressure::Moderate => least.max(holder.snapshot_bytes()),
+            // The margin before writes are refused is at least this large.
+            DiskPressure::Severe => least.max(holder.snapshot_bytes() / 4),
+        };
+        if stats.bytes_on_disk > most {
             holder.compact_whole_log();
         }
     }

@@ -34,6 +34,7 @@ use quorate_replica::{Consensus, NOT_LEADING, NodeId, ReplicaFeed};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tracing::Instrument;
 
+use crate::log_versions::VersionFollower;
 use crate::membership::{CAUGHT_UP_ENTRIES, Cluster, Inner, has_caught_up};
 use crate::placement::voters::PlacementPrefs;
 use replica_placement::VerifiedNodes;
@@ -74,6 +75,16 @@ impl RaftGroups {
 
     pub(crate) fn open(&self) -> Vec<Consensus> {
         self.open.lock().expect("not poisoned").clone()
+    }
+
+    /// Whether shard 0 has announced any of these shards.
+    pub(crate) fn are_announced(&self) -> bool {
+        self.created.load(Ordering::Relaxed) > 0
+    }
+
+    /// The highest cluster version among these shards.
+    pub(crate) fn highest_level(&self) -> Option<u16> {
+        self.open.lock().expect("not poisoned").iter().map(Consensus::level).max()
     }
 
     /// Forgets all these shards, because they are closed.
@@ -200,21 +211,28 @@ impl Cluster {
             let (consensus, feed) = first.start_shard(id, dir, founders, self.handler()).await?;
             self.shards().open.lock().expect("not poisoned").push(consensus.clone());
             tokio::spawn(maintain_shard(self.clone(), consensus.clone()).instrument(consensus.span()));
+            tokio::spawn(follow_version(self.clone(), consensus.clone()).instrument(consensus.span()));
             Ok((consensus, feed))
         })
     }
 }
 
-/// Maintains a shard's membership, leader placement and cluster version while this node leads it. Runs until
-/// the shard is closed.
+/// Maintains a shard's cluster version while this node leads it. This is not a step of [`maintain_shard`],
+/// which can wait minutes for the copy of a replica, because cross-shard transactions wait for the raise.
+async fn follow_version(cluster: Cluster, shard: Consensus) {
+    let mut version = VersionFollower::default();
+    while shard.until_leading().await && !shard.is_closed() {
+        version.check(&cluster, &shard).await;
+        clock::tick(POLL_INTERVAL).await;
+    }
+}
+
+/// Maintains a shard's membership and leader placement while this node leads it. Runs until the shard is
+/// closed.
 async fn maintain_shard(cluster: Cluster, shard: Consensus) {
-    let first = cluster.consensus();
     let (mut reported, mut due) = (String::new(), Instant::now());
     let mut verified = VerifiedNodes::default();
     while shard.until_leading().await && !shard.is_closed() {
-        if shard.level() < first.level() {
-            shard.raise_level(first.level()).await;
-        }
         cluster.place_leader(&shard, &mut due).await;
         match reconcile(&cluster, &shard, &mut verified).await {
             Some(Ok(())) => {

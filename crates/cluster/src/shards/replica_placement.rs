@@ -17,6 +17,8 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a leader trusts its knowledge of the nodes' replicas before it asks again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const COPIED_FROM_FULL_DISK: &str = "is to be copied from nodes whose disks are full. That waits until its \
+     leader has room for a snapshot: see the runbook \"Disk full\"";
 
 /// The nodes known to have the correct replica state for a shard.
 #[derive(Default)]
@@ -175,7 +177,11 @@ impl Cluster {
                 None => "has no leader",
                 Some(actual) if !planned.contains(&id) && !actual.contains(&id) => return None,
                 Some(actual) if planned != actual || placement.step(at, &prefs, &input).is_some() => {
-                    "is being copied, or waits for its turn"
+                    if liveness.with_voters(actual).is_out_of_space() {
+                        COPIED_FROM_FULL_DISK
+                    } else {
+                        "is being copied, or waits for its turn"
+                    }
                 }
                 Some(actual) if actual.iter().filter(stays).count() * 2 > actual.len() => return None,
                 Some(_) => {
@@ -189,6 +195,25 @@ impl Cluster {
     /// Whether too few voters of some placed shard have free disk space.
     pub(crate) fn placed_shard_is_out_of_space(&self, liveness: &Liveness) -> bool {
         self.inner.placed().iter().any(|(_, view)| liveness.with_voters(&view.voters).is_out_of_space())
+    }
+
+    /// A warning about a placed shard that is to move, while its nodes lack disk space.
+    #[must_use]
+    pub fn full_source_warning(&self) -> Option<String> {
+        if !self.is_out_of_space() {
+            return None;
+        }
+
+        let prefs = self.inner.prefs();
+        let liveness = self.liveness();
+        let is_waiting = |shard: &&Consensus| {
+            let actual = shard.view().voters;
+            prefs.voters_of(shard).is_some_and(|planned| planned.iter().any(|id| !actual.contains(id)))
+                && liveness.with_voters(&actual).is_out_of_space()
+        };
+        let shards = self.shards().open();
+        let number = shards.iter().find(is_waiting)?.shard().number();
+        Some(format!("shard {number} {COPIED_FROM_FULL_DISK}"))
     }
 
     /// A warning about placed shards that have voters down.

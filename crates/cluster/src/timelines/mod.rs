@@ -36,8 +36,9 @@ pub struct Fenced;
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
     "node {0} was removed from the cluster by a recovery or a takeover that continued without it. Its data \
-     directory may have writes that the cluster has lost: `quorate restore` reads them. To add it again as a \
-     new node, start it with --join and an empty directory"
+     directory may have writes that the cluster has lost: `quorate restore DIR --into ADDRESS --match \
+     PATTERN --partial` restores the missing keys. To add it again as a new node, start it with --join and \
+     an empty directory"
 )]
 pub struct Superseded(pub u64);
 

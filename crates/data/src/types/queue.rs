@@ -211,6 +211,8 @@ pub struct Queue {
     notes_lost_jobs: bool,
     /// [`Behaviour::compensates_released_steps`]. It is not stored either.
     compensates_released_steps: bool,
+    /// [`Behaviour::checks_job_deadlines`]. It is not stored either.
+    checks_deadlines: bool,
 }
 
 impl Default for Queue {
@@ -266,6 +268,7 @@ impl Queue {
             identifies_jobs: false,
             notes_lost_jobs: false,
             compensates_released_steps: false,
+            checks_deadlines: false,
         }
     }
 
@@ -276,6 +279,7 @@ impl Queue {
         self.identifies_jobs = level.identifies_jobs;
         self.notes_lost_jobs = level.checks_dependencies;
         self.compensates_released_steps = level.compensates_released_steps;
+        self.checks_deadlines = level.checks_job_deadlines;
     }
 
     /// The number of unfinished jobs.
@@ -387,5 +391,6 @@ footprint!(
     finished_sagas, results,
     dependents, readers, requests, owned, paused, reserved, lost; settings, last_number, ready_to,
     checked_until_ms, dependent_jobs, retained,
-    window, reserves_names, cancels_schedules, identifies_jobs, notes_lost_jobs, compensates_released_steps
+    window, reserves_names, cancels_schedules, identifies_jobs, notes_lost_jobs, compensates_released_steps,
+    checks_deadlines
 );

@@ -33,6 +33,10 @@ impl Duplex for TcpStream {
         *self = TcpStream::from_std(handle.into())?;
         Ok(())
     }
+
+    fn set_keepalive(&mut self, keepalive: Keepalive) -> io::Result<()> {
+        set_socket_options(self, keepalive)
+    }
 }
 
 /// The operating system's TCP, with TCP_NODELAY. Needs a tokio runtime with the I/O driver enabled.
@@ -285,7 +289,7 @@ mod tests {
         let bus = Keepalive { user_timeout: 3 * SECOND, ..Keepalive::after(SECOND) };
         let calling = connect(&addr, ConnectOptions::to_verified_peer(bus)).await.unwrap();
         assert_eq!(socket_options(&calling), (true, SECOND, SECOND, 3, 3000));
-        let (accepted, _) = listener.next().await.unwrap();
+        let (mut accepted, _) = listener.next().await.unwrap();
         assert_eq!(socket_options(&accepted), (true, 300 * SECOND, 100 * SECOND, 3, 0));
         // A new value applies only to later connections, and is clamped to the kernel's maximum.
         for (seconds, shows) in [(0, false), (u64::from(u32::MAX), true)] {
@@ -295,5 +299,8 @@ mod tests {
             assert_eq!(socket_options(&listener.next().await.unwrap().0).0, shows);
         }
         assert_eq!(socket_options(&accepted).1, 300 * SECOND);
+
+        Duplex::set_keepalive(&mut accepted, Keepalive::after(2 * SECOND)).unwrap();
+        assert_eq!(socket_options(&accepted), (true, 2 * SECOND, SECOND, 3, 0));
     }
 }

@@ -75,8 +75,8 @@ impl Keyspace {
         if !self.level().charges_commands || self.certainly_fits(forecast, steps.len()) {
             return self.run_checked(steps, seed_of, replies, host);
         }
-        // The result of a speculation or of a dry run is discarded anyway.
-        if self.write_set.is_some() || self.can_undo() {
+        // The result of a speculation, of a dry run or of a discovery run is discarded anyway.
+        if self.write_set.is_some() || self.can_undo() || self.is_discovering() {
             return self.run_steps(steps, seed_of, replies, host).inspect_err(|_| self.abort_speculation());
         }
 

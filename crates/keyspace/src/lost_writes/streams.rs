@@ -6,7 +6,6 @@ use quorate_data::value::Value;
 
 use super::fits_script;
 use super::scripts::{ADD_TO_STREAM, CLAIM_ENTRY, CREATE_GROUP, MOVE_GROUP, SET_LAST_ID};
-use crate::command::Change;
 use crate::psync::streams::{group_difference, removed};
 use crate::psync::translate::KeyWriter;
 use crate::state::keyspace::Keyspace;
@@ -67,7 +66,7 @@ fn put_group(out: &mut KeyWriter<'_>, old: &Stream, new: &Stream, group: &Group)
         out.script(CLAIM_ENTRY, &[&[position.as_bytes()], words, &[b"JUSTID"]].concat());
     };
     let has_entry = |id| old.contains(id) || new.contains(id);
-    group_difference(out, Change::Other, &[group.name()], Some(&before), group, &has_entry, &claim);
+    group_difference(out, Some(&before), group, &has_entry, &claim);
 
     // The move follows the claims, which check the old position.
     if has_moved {

@@ -18,7 +18,7 @@ use crate::state::transactions::txn_locks::TxnId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResyncReason {
     /// The keyspace was replaced since the full sync.
-    #[error("a shard is new here, or has taken a snapshot of another node")]
+    #[error("a shard is new here, or has taken a snapshot of another node or a copy of another region")]
     Replaced,
     /// The buffer limit was exceeded.
     #[error("too many changes wait to be sent")]

@@ -3,22 +3,17 @@
 
 use std::collections::BTreeSet;
 
-use quorate_data::types::stream::{Group, Pending, Stream, StreamId};
+use quorate_data::types::stream::{Group, Stream, StreamId};
 use quorate_inject::{Bug, is_injected};
 
 use super::member_ttl::AT_ONCE;
 use super::translate::KeyWriter;
-use crate::command::Change;
 
-/// Writes the commands that turn `old` into `new`. `change` and `args` are those of the original command, and
-/// narrow the search. Returns false if no commands can do it.
-pub(super) fn difference(
-    key_writer: &mut KeyWriter<'_>,
-    change: Change,
-    args: &[&[u8]],
-    old: &Stream,
-    new: &Stream,
-) -> bool {
+/// Writes the commands that turn `old` into `new`. Returns false if no commands can do it.
+///
+/// Up to the last ID of `old`, `new` must have only entries of `old`. That holds after any one command.
+/// `args` are those of the command, and narrow the search for deleted entries.
+pub(super) fn difference(key_writer: &mut KeyWriter<'_>, args: &[&[u8]], old: &Stream, new: &Stream) -> bool {
     let mut added = 0;
     let mut last_id = old.last_id();
     for entry in old.last_id().next().into_iter().flat_map(|first| new.entries(first, StreamId::MAX)) {
@@ -27,15 +22,25 @@ pub(super) fn difference(
         key_writer.line("XADD", &words.collect::<Vec<_>>());
         (added, last_id) = (added + 1, entry.id);
     }
+    // Entries may have come and gone. Redis lowers the read counter of a group to the number of added ones.
+    let has_unsent_entries = new.entries_added() > old.entries_added().saturating_add(added as u64);
+    if has_unsent_entries && new.last_id() >= last_id && new.group_count() > 0 {
+        let [last, count] = [new.last_id().to_string(), new.entries_added().to_string()];
+        key_writer.line("XSETID", &[last.as_bytes(), b"ENTRIESADDED", count.as_bytes()]);
+    }
+
     for group in old.groups().filter(|group| new.group(group.name()).is_none()) {
         key_writer.line("XGROUP DESTROY", &[group.name()]);
     }
     let has = |id| old.contains(id) || new.contains(id);
-    if !new.groups().all(|group| {
-        group_difference(key_writer, change, args, old.group(group.name()), group, &has, &force_claim)
-    }) {
-        return false;
+    for group in new.groups() {
+        let before = old.group(group.name());
+        let is_shared = before.is_some_and(|before| std::ptr::eq(before, group));
+        if !is_shared && !group_difference(key_writer, before, group, &has, &force_claim) {
+            return false;
+        }
     }
+
     let Some(gone) = (old.len() + added).checked_sub(new.len()) else { return false };
     let has_deleted = gone > 0 && removed(key_writer, args, old, new, gone);
     // XDEL raises the replica's highest deleted ID, which a trim does not. XSETID can lower it to 0-1, but
@@ -106,8 +111,6 @@ fn force_claim(key_writer: &mut KeyWriter<'_>, words: &[&[u8]], _was_pending: bo
 
 pub(crate) fn group_difference(
     key_writer: &mut KeyWriter<'_>,
-    change: Change,
-    args: &[&[u8]],
     old: Option<&Group>,
     new: &Group,
     has_entry: &dyn Fn(StreamId) -> bool,
@@ -121,7 +124,7 @@ pub(crate) fn group_difference(
     }
     let empty = Group::new(new.name(), StreamId::MIN, None);
     let old = old.unwrap_or(&empty);
-    for id in changed_deliveries(change, args, old, new) {
+    for id in new.changed_pending(old) {
         let Some(pending) = new.pending(id) else {
             key_writer.line("XACK", &[new.name(), id.to_string().as_bytes()]);
             continue;
@@ -145,42 +148,10 @@ pub(crate) fn group_difference(
         let owner = pending.owner.as_deref().unwrap_or_default();
         claim(key_writer, &[&[new.name(), owner], &rest[..]].concat(), was_pending);
     }
-    if old.consumers().len() != new.consumers().len() || key_writer.journal.deferred.is_some() {
-        for (verb, with, without) in [("XGROUP CREATECONSUMER", new, old), ("XGROUP DELCONSUMER", old, new)] {
-            let only = with.consumers().filter(|consumer| without.consumer(consumer.name()).is_none());
-            only.for_each(|consumer| key_writer.line(verb, &[new.name(), consumer.name()]));
+    for (verb, with, without) in [("XGROUP CREATECONSUMER", new, old), ("XGROUP DELCONSUMER", old, new)] {
+        for consumer in with.consumers_not_in(without) {
+            key_writer.line(verb, &[new.name(), consumer]);
         }
     }
     true
-}
-
-/// The IDs whose pending state has changed. For the common commands this avoids a scan of the whole pending
-/// list.
-fn changed_deliveries(change: Change, args: &[&[u8]], old: &Group, new: &Group) -> BTreeSet<StreamId> {
-    let facts = |pending: &Pending| (pending.owner.clone(), pending.delivered_ms, pending.deliveries);
-    let differs = |id: &StreamId| old.pending(*id).map(facts) != new.pending(*id).map(facts);
-    let likely = match change {
-        Change::UpdatePending | Change::DeletePending => Some(named_ids(args)),
-        _ if change == Change::AddEntry || !args.contains(&new.name()) => Some(BTreeSet::new()),
-        Change::Deliver if reads_only_new_entries(args) => {
-            Some(new.pending_from(old.last_id()).map(|p| p.id).collect())
-        }
-        _ => None,
-    };
-    if let Some(mut ids) = likely {
-        ids.retain(differs);
-        let others =
-            |group: &Group| group.pending_len() - ids.iter().filter_map(|id| group.pending(*id)).count();
-        if others(old) == others(new) {
-            return ids;
-        }
-    }
-    let all = old.pending_from(StreamId::MIN).chain(new.pending_from(StreamId::MIN));
-    all.map(|pending| pending.id).filter(differs).collect()
-}
-
-fn reads_only_new_entries(args: &[&[u8]]) -> bool {
-    let place = |word: &[u8]| args.iter().position(|arg| arg.eq_ignore_ascii_case(word));
-    let Some(streams) = place(b"streams").map(|at| &args[at + 1..]) else { return false };
-    place(b"claim").is_none() && streams[streams.len() / 2..].iter().all(|id| *id == b">")
 }

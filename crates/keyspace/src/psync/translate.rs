@@ -52,8 +52,10 @@ struct Cause<'a> {
 pub(crate) enum RemoteChange<'a> {
     /// As these commands do. The key then has this expiry time, or 0.
     Lines(&'a [Vec<Vec<u8>>], u64),
-    /// In at most these members.
+    /// In at most these members. A stream has no members, and must suit [`streams::difference`].
     Members(&'a [&'a [u8]]),
+    /// In any way, so that a replica needs the whole value.
+    Unknown,
 }
 
 impl WriteCtx<'_> {
@@ -128,6 +130,11 @@ impl Keyspace {
             RemoteChange::Members(args) => {
                 let (effects, random) = (&Effects::MEMBERS, Random::new(0));
                 self.put_touched(&mut Cause { effects, translation: Psync::Members, db, args, random });
+            }
+            RemoteChange::Unknown => {
+                let Some(journal) = self.observers.journal.as_deref_mut() else { return };
+                journal.touched.values_mut().for_each(|before| before.is_replaced = true);
+                self.flush_journal();
             }
             RemoteChange::Lines(lines, expiry_ms) => {
                 let Some(journal) = self.observers.journal.as_deref_mut() else { return };
@@ -309,11 +316,9 @@ impl KeyWriter<'_> {
             }
             (_, old, Value::Stream(new)) => {
                 let is_propagated = match old {
-                    Some(Value::Stream(old)) => {
-                        streams::difference(self, cause.effects.change, cause.args, old, new)
-                    }
+                    Some(Value::Stream(old)) => streams::difference(self, cause.args, old, new),
                     _ if cause.effects.change != Change::AddEntry || new.is_empty() => false,
-                    _ => streams::difference(self, cause.effects.change, cause.args, &Stream::new(), new),
+                    _ => streams::difference(self, cause.args, &Stream::new(), new),
                 };
                 if !is_propagated {
                     return false;

@@ -197,6 +197,15 @@ impl Keyspace {
         self.observers.regions.as_ref().map(|regions| &regions.placement)
     }
 
+    /// Checks that the keys are not just a part of a first copy. A removed region passes, because its keys
+    /// are a state that it has had.
+    ///
+    /// # Errors
+    /// If this region is joining its group.
+    pub fn check_not_joining(&self) -> Result<(), CommandError> {
+        if self.is_joining() { Err(JOINING) } else { Ok(()) }
+    }
+
     /// Checks that a command may run in this region now.
     #[inline]
     pub(crate) fn check_region(

@@ -206,6 +206,11 @@ impl Keyspace {
 
     /// Drops the data of an earlier membership or of an interrupted copy.
     fn begin_copy(&mut self, attempt: u64) {
+        // A Redis replica keeps its data, and gets a full sync when the copy is complete.
+        if self.observers.journal.as_ref().is_some_and(|journal| journal.deferred.is_none()) {
+            self.psync_source().end();
+        }
+
         // The void writes of an earlier membership stay listed.
         let conflicts = self.observers.regions.as_mut().map(|regions| std::mem::take(&mut regions.conflicts));
         self.forget_regions();
@@ -310,5 +315,13 @@ impl Keyspace {
         self.expire_members();
         self.timers.all_keys_changed();
         self.adopt_from_regions();
+        self.hide_copy_from_history();
+    }
+
+    /// Called when a copy ends or is abandoned. An earlier moment may have only a part of the keys.
+    pub(super) fn hide_copy_from_history(&mut self) {
+        if let Some(history) = &mut self.observers.history {
+            history.forbid_earlier_moments();
+        }
     }
 }

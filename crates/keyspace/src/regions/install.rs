@@ -44,6 +44,14 @@ struct Edit {
     is_exact: bool,
 }
 
+impl Edit {
+    /// Whether a stream cannot have got an entry at or below its old last ID. A replay inserts the late
+    /// entries of other regions there, and XSETID can lower that ID.
+    fn adds_entries_only_at_end(&self) -> bool {
+        self.is_exact && self.effects.iter().all(|effect| effect.op() != Op::XSetId)
+    }
+}
+
 /// What [`Catchup::run`] needs beside the history.
 struct Catchup<'a> {
     /// What clients see.
@@ -269,6 +277,7 @@ impl Keyspace {
 
         // These need the values, which the change below consumes.
         let is_sequence = matches!(new.value, Value::List(_) | Value::String(_));
+        let is_stream = matches!(new.value, Value::Stream(_));
         let module_lines = self.module_lines(id, &new, edit);
 
         self.unrecorded(|keyspace| {
@@ -292,6 +301,8 @@ impl Keyspace {
             let lines =
                 Vec::from_iter(effects.flat_map(|effect| effect.executable_lines(key, &self.settings.rules)));
             self.journal_remote(db, key, RemoteChange::Lines(&lines, new.expiry_ms));
+        } else if is_stream && !edit.adds_entries_only_at_end() {
+            self.journal_remote(db, key, RemoteChange::Unknown);
         } else {
             let members = Vec::from_iter(effects.filter_map(|effect| match effect.place() {
                 Place::Member(member) => Some(member),
@@ -336,10 +347,14 @@ impl Keyspace {
     }
 }
 
-/// Whether a Redis replica gets the same result from the command of an effect. Redis rounds floats and lays
-/// out a HyperLogLog in its own way, and LSET names a position that may have moved.
+/// Whether a Redis replica gets the same result from the command of an effect on a string or a list. Redis
+/// rounds floats and lays out a HyperLogLog in its own way, and LSET names a position that may have moved. A
+/// list that was emptied may have had another type meanwhile.
 fn is_portable(effect: &Effect) -> bool {
-    !matches!(effect.op(), Op::IncrByFloat | Op::PfAdd | Op::LReplace | Op::Ttl)
+    use Op::*;
+    let op = effect.op();
+    matches!(op, IncrBy | Append | SetRange | SetBits | LPush | RPush | LInsert | LRem | Cap)
+        || matches!(op, PopFront | PopBack | TrimFront | TrimBack | LPop | RPop | LTrim | RTrim)
 }
 
 /// The size of a value that a short effect can make large. The effects on other types contain all that they

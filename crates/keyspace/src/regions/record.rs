@@ -92,6 +92,7 @@ impl WriteCtx<'_> {
 
         regions.recorder.ignores_old_values = cause.translation.follows_from_arguments();
         cause.evaluates_conditions = self.keyspace.level().evaluates_conditions;
+        cause.increments_before_ttl = self.keyspace.level().increments_before_ttl;
         cause.json = JsonLines::new(Dialect::of(self.keyspace.level()));
 
         let result = self.check_room_for_values(command, cause.translation).and_then(|()| call(self));

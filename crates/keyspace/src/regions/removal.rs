@@ -122,6 +122,7 @@ impl Keyspace {
         // An incomplete copy is no state that any region has had.
         if regions.is_joining() {
             self.unrecorded(Self::flush_all);
+            self.hide_copy_from_history();
         }
         self.forget_regions();
         Ok(())

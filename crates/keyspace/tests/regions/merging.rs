@@ -225,6 +225,23 @@ fn a_write_to_a_key_that_a_concurrent_ttl_has_ended_is_listed() {
 }
 
 #[test]
+fn an_increment_that_renews_its_ttl_is_not_listed() {
+    for (increment, sum) in [("BYINT 1", r#""3""#), ("BYFLOAT 0.5", r#""1.5""#)] {
+        let mut group = Group::new(2);
+        for seconds in [600, 700, 800] {
+            group.run(EAST, &format!("INCREX k {increment} EX {seconds}"));
+            group.settle();
+        }
+
+        assert_eq!(group.merged("GET k"), sum);
+        group.merged("PEXPIRETIME k");
+        for r in [EAST, WEST] {
+            assert_eq!(group.conflicts(r), Vec::<String>::new(), "{increment}");
+        }
+    }
+}
+
+#[test]
 fn a_write_that_follows_the_reply_of_another_is_conditional() {
     for lines in [
         "GETEX k; SET k 90",

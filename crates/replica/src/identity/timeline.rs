@@ -296,7 +296,7 @@ impl IdentityFile {
 
     /// What this node must do about a node of `cluster` that is on the timeline `other`. `None` unless that
     /// supersedes its own.
-    fn transition_to(
+    pub(crate) fn transition_to(
         &self,
         cluster: u64,
         other: &Timeline,

@@ -196,6 +196,12 @@ impl Consensus {
         self.node_shared.disk_space.get()
     }
 
+    /// How close this node's disk is to refusing writes.
+    #[must_use]
+    pub fn disk_pressure(&self) -> DiskPressure {
+        self.node_shared.disk_space.verdict().pressure
+    }
+
     /// Records a measurement of the free space.
     pub fn set_disk_space(&self, verdict: DiskVerdict) {
         self.node_shared.disk_space.set(verdict);

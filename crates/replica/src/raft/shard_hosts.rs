@@ -146,8 +146,11 @@ impl Consensus {
                 // An entry with the current cluster version changes nothing but the commit index.
                 self.raise_level(self.level()).await;
             } else if has.is_metadata_only && !is_ahead(now.snapshot) {
-                if self.disk_space().is_some_and(|room| room.is_short) {
+                if !self.local_disk().has_room_for_snapshot(self.shard().number()) {
                     return Err(io::Error::other("the leader has no room for a snapshot"));
+                }
+                if self.local_disk().is_backing_off(self.shard().number()) {
+                    return Err(io::Error::other("the leader's last snapshot has failed"));
                 }
                 self.trigger_snapshot();
             } else {

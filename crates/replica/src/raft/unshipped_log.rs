@@ -4,7 +4,9 @@
 //! - A replica that has started from a snapshot lacks the entries before it, and fetches them from another
 //!   member.
 //! - The last voter that has these entries keeps its vote until they are shipped, for a limited time.
+//! - A node that cannot ship announces that, so that another one takes over.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Mutex;
 use std::time::Duration;
@@ -21,7 +23,7 @@ use super::rpc_server::RpcServer;
 use crate::codec::archived_entry::append_entry;
 use crate::durable::durable;
 use crate::snapshot::READ_BYTES;
-use crate::transport::messages::{PositionReport, Request, Response};
+use crate::transport::messages::{PositionReport, Request, Response, ShipperReport};
 use crate::transport::repair::{GoodCopy, RepairRequest};
 use crate::types::NodeId;
 
@@ -34,6 +36,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A move waits at most this long for the shipping node. A location that fails must not stop the placement,
 /// which also repairs shards.
 const MOVE_DELAY_MAX: Duration = Duration::from_secs(60);
+/// A [`ShipperReport`] that is not repeated expires after this time.
+const REPORT_LIFETIME: Duration = Duration::from_secs(10);
 
 /// What a node knows of the shipping of one shard.
 #[derive(Default)]
@@ -42,11 +46,17 @@ pub(crate) struct Shipping {
     shipped: Mutex<Option<u64>>,
     /// On the leader: the index of the membership whose change waits, and since when.
     delayed_move: Mutex<Option<(u64, Instant)>>,
+    /// In shard 0: the last report of each node, and when it arrived.
+    reports: Mutex<BTreeMap<NodeId, (Instant, ShipperReport)>>,
 }
 
 impl Shipping {
     fn set_shipped(&self, index: Option<u64>) {
         *self.shipped.lock().expect("not poisoned") = index;
+    }
+
+    pub(super) fn note_report(&self, id: NodeId, report: ShipperReport) {
+        self.reports.lock().expect("not poisoned").insert(id, (Instant::now(), report));
     }
 }
 
@@ -76,12 +86,30 @@ impl Consensus {
 
     /// Tells all other members the last shipped entry of each shard, without waiting. `self` is shard 0.
     pub fn announce_shipped(&self, shipped: &[Option<u64>]) {
+        self.announce_to_members(&Request::Shipped(shipped.to_vec()));
+    }
+
+    /// Tells all members, including this one, the state of this node's shipper. `self` is shard 0.
+    pub fn announce_shipper(&self, report: ShipperReport) {
+        self.shipping.note_report(self.identity.node_id(), report);
+        self.announce_to_members(&Request::Shipper(self.identity.node_id(), report));
+    }
+
+    /// What each node has recently passed to [`Self::announce_shipper`].
+    #[must_use]
+    pub fn shipper_reports(&self) -> BTreeMap<NodeId, ShipperReport> {
+        let mut reports = self.shipping.reports.lock().expect("not poisoned");
+        reports.retain(|_, (at, _)| at.elapsed() < REPORT_LIFETIME);
+        reports.iter().map(|(id, (_, report))| (*id, *report)).collect()
+    }
+
+    fn announce_to_members(&self, request: &Request) {
         debug_assert!(self.identity.is_shard_zero(), "only shard 0 passes the positions on to the others");
         debug_assert!(self.shares_unshipped_log(), "an older member would close the connection");
 
         for id in self.other_members() {
             let this = self.clone();
-            let request = Request::Shipped(shipped.to_vec());
+            let request = request.clone();
             self.runtime.spawn(async move { drop(this.call(id, request, REQUEST_TIMEOUT).await) });
         }
     }

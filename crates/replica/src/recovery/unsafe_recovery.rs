@@ -161,7 +161,8 @@ pub struct ShardCut {
 
 impl ShardCut {
     /// Whether the cut removes entries from the log.
-    fn drops_entries(&self) -> bool {
+    #[must_use]
+    pub fn drops_entries(&self) -> bool {
         let (_, last_index) = self.last;
         self.kept < last_index
     }

@@ -92,6 +92,11 @@ impl Inner {
         may_fit && self.disk_use.failure.as_ref().is_none_or(|failure| failure.allows_retry(disk, estimate))
     }
 
+    /// Whether the last snapshot has failed, and the next one must still wait.
+    pub(super) fn is_backing_off(&self, disk: DiskVerdict) -> bool {
+        self.disk_use.failure.is_some() && !self.may_try_snapshot(disk)
+    }
+
     /// An upper bound of the size of the next snapshot. It is lowered to the size of the keys, unless the
     /// disk has much more room.
     fn estimate_snapshot(&self, disk: DiskVerdict) -> u64 {

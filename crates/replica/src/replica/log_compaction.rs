@@ -181,7 +181,9 @@ impl Replica {
     /// Continues without a snapshot that has failed. The log still has its entries.
     fn give_up_snapshot(&self, inner: &mut Inner, acks: Vec<Ack>, error: &io::Error) {
         tracing::warn!("a snapshot has failed, and will be tried again: {error}");
-        inner.note_failed_snapshot(self.shared.consensus.local_disk().verdict(), error);
+        let consensus = &self.shared.consensus;
+        inner.note_failed_snapshot(consensus.local_disk().verdict(), error);
+        consensus.local_disk().set_backing_off(consensus.shard().number(), true);
         inject!(FailedSnapshotStopsNode => return fail_all(acks, error));
 
         // An error would stop Raft. openraft ignores a snapshot that is not newer than its own, and never

@@ -114,6 +114,8 @@ impl Replica {
     pub(super) fn schedule_snapshot(&self, inner: &mut Inner, has_turn: bool) {
         let consensus = &self.shared.consensus;
         let disk = consensus.local_disk().verdict();
+        consensus.local_disk().set_backing_off(consensus.shard().number(), inner.is_backing_off(disk));
+
         let grown = inner.growth.total - inner.growth.at_snapshot;
         let due = inner.log_bytes_due(disk);
         let urgency = inner.replay_urgency();

@@ -148,6 +148,17 @@ pub(crate) enum Request {
     Shipped(Vec<Option<u64>>),
     /// Asks whether the node could vote in an election. Only for binaries that support cluster version 9.
     VoteReadiness,
+    /// Whether the caller should ship backups, and whether it does. From cluster version 9 on.
+    Shipper(NodeId, ShipperReport),
+}
+
+/// What a node announces of its shipper, after any node has handed the backups over.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShipperReport {
+    /// The number of the node's last handover, which exceeds all that it knew then. 0 if there is none.
+    pub handover: u64,
+    /// Whether it has recently reported a restorable time.
+    pub is_saving: bool,
 }
 
 impl Request {

@@ -37,6 +37,8 @@ pub struct Memory {
     pub free: Option<u64>,
     /// The host is so full that commands which may need memory must be refused.
     pub is_host_full: bool,
+    /// No key may be evicted, whatever the policy, because the keys of a restore are being loaded.
+    pub spares_keys: bool,
 }
 
 impl Memory {
@@ -180,7 +182,7 @@ impl Evictor {
         memory: &Memory,
         write: &mut impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool,
     ) -> bool {
-        if keyspace.policy() == EvictionPolicy::NoEviction {
+        if memory.spares_keys || keyspace.policy() == EvictionPolicy::NoEviction {
             return false;
         }
 
@@ -239,7 +241,8 @@ impl Evictor {
 
     /// Whether memory is short, without searching for evictable keys.
     pub(crate) fn is_short(&self, keyspace: &Keyspace, memory: &Memory) -> bool {
-        let cannot_evict = self.was_short || keyspace.policy() == EvictionPolicy::NoEviction;
+        let cannot_evict =
+            self.was_short || memory.spares_keys || keyspace.policy() == EvictionPolicy::NoEviction;
         (self.over(keyspace, memory) > 0 && cannot_evict) || memory.is_host_full
     }
 
@@ -491,6 +494,17 @@ mod tests {
                 client.done(1);
             }
         }
+    }
+
+    #[test]
+    fn memory_is_short_while_keys_are_spared() {
+        let mut state = State::new("allkeys-random");
+        state.run(0, &[b"SET", b"k", b"v"]);
+        let mut evictor = Evictor::new(1, Rc::default());
+        let memory = Memory { used: 2, limit: 1, samples: 5, spares_keys: true, ..Memory::default() };
+        assert!(evictor.is_short(&state.keyspace, &memory));
+        assert!(evictor.check(&state.keyspace, &memory, |_, _, _| panic!("a key is evicted")));
+        assert_eq!(look(&mut evictor, &state, 1).1.len(), 1);
     }
 
     #[test]

@@ -213,10 +213,14 @@ async fn create_backup(node: &Rc<Node>) -> Result<Backup, CommandError> {
         let shards = node.shards.all().to_vec();
         // The backup must contain every write that any node has acknowledged.
         catch_up(&shards).await?;
+        node.replica.with_keyspace(Keyspace::check_not_joining)?;
+
         let backup = match &shards[..] {
             [only] => Some(Backup::of_one(snapshot(only).await?)),
             several => backup_shards(several).await?,
         };
+        // A JOIN may have begun before the snapshot.
+        node.replica.with_keyspace(Keyspace::check_not_joining)?;
         match backup {
             Some(backup) if node.backup_shard_count() == shards.len() => return Ok(backup),
             _ => clock::sleep(TRIES.1).await,

@@ -304,6 +304,7 @@ async fn wait_for_caller(node: &Node, connection: &Connection, caller: &[u8], ch
             return Err(if is_removed { CALLER_REMOVED } else { OTHER_GROUP });
         }
     }
+    connection.link.borrow_mut().caller = Some(caller);
     let is_applied = node.wait_for_changeset(caller, number(changeset)?).await;
     is_applied.then_some(()).ok_or(CommandError::fixed("TRYAGAIN it lacks the latest writes of this region"))
 }

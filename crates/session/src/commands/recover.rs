@@ -153,7 +153,11 @@ async fn accept_loss(
             retry(async || quorate_txn::resolve_all_locks(gateway, shard).await).await?;
         }
         if !is_injected(Bug::RecoverySkipsResync) {
-            retry(async || quorate_rebalance::resync_shards(gateway).await).await?;
+            retry(async || quorate_rebalance::resync_shards(gateway).await).await?.map_err(|why| {
+                CommandError::new(format!(
+                    "ERR the recovery is not finished: {why}. See the runbook \"Volume restore\""
+                ))
+            })?;
         }
     }
 

@@ -27,6 +27,10 @@ const LOGS_ARE_CHANGING: CommandError = CommandError::fixed(
     "ERR the logs are being merged or split: to go back, set shard-logs or shard-placement to its earlier \
      value",
 );
+const GROUPS_ARE_CHANGING: CommandError = CommandError::fixed(
+    "ERR a move between groups cannot be cancelled: to go back, use QUORATE SLOTS MOVE, or set the parameter \
+     that you have changed to its earlier value",
+);
 const REBALANCE_USAGE: CommandError = CommandError::fixed(
     "ERR usage: QUORATE REBALANCE [PLAN] [BY SLOTS|BYTES|LOAD] | STATUS | CANCEL | CLOSE-LOGS",
 );
@@ -52,7 +56,9 @@ pub(super) async fn execute(Task { command, node, connection, args }: Task, subj
         (Subject::Slots, ["move", _, "to", to]) => plan_migration(&node, &args[3], to).await,
         (Subject::Slots, _) => Err(SLOTS_USAGE),
         (Subject::Rebalance, ["status"]) => status(&node).await,
-        (Subject::Rebalance, ["cancel"]) if moves_between_logs(&node) => Err(LOGS_ARE_CHANGING),
+        (Subject::Rebalance, ["cancel"]) if moves_between_logs(&node) => {
+            Err(if node.config.groups() > 0 { GROUPS_ARE_CHANGING } else { LOGS_ARE_CHANGING })
+        }
         (Subject::Rebalance, ["cancel"]) => amend(&node, cancel).await,
         (Subject::Rebalance, ["close-logs"]) => close_logs(&node).await,
         (Subject::Rebalance, ["plan", by @ ..]) => rebalance(&node, by, true).await,
@@ -66,7 +72,8 @@ pub(super) async fn execute(Task { command, node, connection, args }: Task, subj
     });
 }
 
-/// Whether logs are being merged or split.
+/// Whether logs are being merged or split, or keys move between groups. The table has the outcome already,
+/// so there is no plan to cancel.
 fn moves_between_logs(node: &Node) -> bool {
     node.shards.table().is_some() && !Layout::of_logs(&node.gateway).plan.moves.is_empty()
 }

@@ -93,7 +93,9 @@ async fn pass(node: &Node, log: &Replica, time_ms: u64) -> Result<(), CommandErr
         }
         clock::sleep(Duration::from_millis(1)).await;
     }
-    Ok(())
+
+    // A connection with an open snapshot gets here during a JOIN too.
+    log.with_keyspace(Keyspace::check_not_joining)
 }
 
 /// Passes a moment in all logs, and returns them. A log that is added meanwhile may have got keys before that

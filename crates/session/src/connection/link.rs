@@ -18,6 +18,8 @@ pub(crate) struct LinkState {
     pub(crate) secret: Option<Arc<str>>,
     /// The group and the region for which the caller takes this node, unless it is too old to tell.
     pub(crate) identity: Option<(u64, RegionId)>,
+    /// For forwarded commands: the region that has sent them.
+    pub(crate) caller: Option<RegionId>,
     /// For forwarded commands: the region table by which the caller has sent them here.
     pub(crate) table: Option<TableId>,
     /// For forwarded commands: the address of their client, unless the caller is too old to send it.
@@ -37,6 +39,11 @@ pub(crate) struct Copying {
 }
 
 impl super::Connection {
+    /// Whether a proxy or a node of another region is at the other end.
+    pub(crate) fn is_relayed(&self) -> bool {
+        self.peer.is_proxied.get() || self.link.borrow().secret.is_some()
+    }
+
     /// Whether it has logged in or has proved `region-secret`, and may therefore send requests of any size.
     #[inline]
     pub(crate) fn is_trusted(&self) -> bool {

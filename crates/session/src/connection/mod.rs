@@ -357,6 +357,10 @@ impl Client for Connection {
             out.truncate(start);
             self.quit.set(true);
         }
+        if out.get(start..).is_some_and(|reply| self.closes_instead_of(reply, was_blocked)) {
+            out.truncate(start);
+            self.quit.set(true);
+        }
         self.in_flight
             .has_failure
             .update(|has| has || out.get(start..).is_some_and(replies::is_cluster_failure));

@@ -17,6 +17,8 @@ pub(crate) struct Peer {
     pub(crate) is_proxied: Cell<bool>,
     /// A proxy has declared that its client is on another host.
     pub(crate) is_remote: Cell<bool>,
+    /// It is probed more often than `tcp-keepalive` says.
+    pub(crate) has_short_keepalive: Cell<bool>,
     pub(crate) name: RefCell<Vec<u8>>,
     pub(crate) lib_name: RefCell<Vec<u8>>,
     pub(crate) lib_ver: RefCell<Vec<u8>>,

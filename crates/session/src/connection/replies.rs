@@ -39,6 +39,11 @@ pub(crate) fn is_cluster_failure(reply: &[u8]) -> bool {
     reply.starts_with(b"-CLUSTERDOWN") || reply.starts_with(b"-UNKNOWN")
 }
 
+/// Whether a reply says that the cluster has ended a blocked command, usually because its node stops.
+pub(crate) fn is_forced_unblock(reply: &[u8]) -> bool {
+    reply.starts_with(b"-UNBLOCKED force unblock")
+}
+
 /// The errors that a script returns after it has run.
 const DATA_ERRORS: [&[u8]; 3] = [b"-CONFLICT ", b"-WRONGTYPE ", b"-ERR "];
 

@@ -245,6 +245,7 @@ impl State {
         let is_node_plain = node.is_ready()
             && !node.is_witness
             && !node.cluster.lacks_keys()
+            && node.replica.with_keyspace(|keyspace| keyspace.check_not_joining().is_ok())
             && node.origins.is_none()
             && !node.stats.monitors.is_active()
             && !node.is_paused(|| true)

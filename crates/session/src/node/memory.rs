@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use quorate_cluster::Cluster;
 use quorate_cluster::config::{BytesOrPercent, Config, OutputLimit, OutputLimits};
 use quorate_env::{Budget, MemoryUse};
 use quorate_keyspace::{EvictionPolicy, Keyspace, Retained};
@@ -51,8 +52,9 @@ pub(crate) fn memory_probe(
     process: &Process,
     config: Config,
     budget: Budget,
-    consensus: Consensus,
+    cluster: Cluster,
 ) -> MemoryProbe {
+    let consensus = cluster.consensus().clone();
     let (in_use, startup, graphs) = (process.memory, process.startup, process.graphs.clone());
     let (search, index_growth) = (process.search_memory.clone(), process.index_growth.clone());
     let detected = process.host_memory;
@@ -80,7 +82,8 @@ pub(crate) fn memory_probe(
             in_use
         };
         let (samples, tenacity) = (config.maxmemory_samples(), config.maxmemory_eviction_tenacity());
-        Memory { used, limit, samples, tenacity, elsewhere: 0, free, is_host_full }
+        let spares_keys = cluster.lacks_keys();
+        Memory { used, limit, samples, tenacity, elsewhere: 0, free, is_host_full, spares_keys }
     })
 }
 

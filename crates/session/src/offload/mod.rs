@@ -204,6 +204,10 @@ impl Offloaded<'_> {
         let (kind, count, bytes) = (run.kind, run.count, run.bytes);
         let is_accepted =
             rules.is_some() && (kind != Some(Kind::Write) || self.state.submit_writes(run, input));
+        if is_accepted {
+            // The input behind the run may return to the main thread, and block there.
+            c.blocking.is_pipelined.set(input.len() > bytes);
+        }
         self.is_writing = is_accepted && kind == Some(Kind::Write);
         if self.is_writing {
             if !is_injected(Bug::ReturnedWritesRepeat) {

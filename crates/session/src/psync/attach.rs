@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_env::{Instant, MemoryUse, clock};
 use quorate_keyspace::command::Command;
 use quorate_keyspace::psync::{Merge, RdbFile};
-use quorate_keyspace::{CommandError, IMPORT_KEY, Reply};
+use quorate_keyspace::{CommandError, IMPORT_KEY, Keyspace, Reply};
 use quorate_resp::parse_integer;
 use quorate_txn::with_consistent_cut;
 use tokio::task::{spawn_local, yield_now};
@@ -124,6 +124,7 @@ fn begin(
     if shards.iter().any(|shard| shard.with_keyspace(|keyspace| keyspace.exists_at(0, IMPORT_KEY, 0))) {
         return Err(IMPORTING);
     }
+    node.replica.with_keyspace(Keyspace::check_not_joining)?;
 
     redis_replicas.merge.borrow_mut().get_or_insert_with(|| Merge::new(shards.len()));
     let copies = &copies_of(connection)[..if options.capa_eof { 1 } else { 2 }];

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use quorate_env::clock;
 use quorate_keyspace::CommandError;
 use quorate_keyspace::regions::{RegionId, Regions, TableId};
 use quorate_replica::Client;
@@ -23,6 +24,7 @@ use quorate_resp::Protocol;
 use super::link::{LINK_TIMEOUT, Link, put_request};
 use super::pool::{return_link, take_link};
 use super::rollback::{Unplaced, parse_entry};
+use crate::connection::replies::is_forced_unblock;
 use crate::connection::{Connection, Lane};
 use crate::node::Node;
 
@@ -30,6 +32,8 @@ use crate::node::Node;
 const PART_BYTES: usize = 1 << 20;
 /// Stands for no time limit.
 const FOREVER: Duration = Duration::from_secs(365 * 86_400);
+/// How often a blocked command checks whether its home is lost.
+const HOME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A command, or a transaction from MULTI to EXEC.
 #[derive(Default)]
@@ -262,9 +266,14 @@ async fn relay(
         for _ in 0..command.skipped {
             link.skip(pause_max).await?;
         }
-        let bytes = receive_reply(node, client, link, command.may_block, pause_max).await?;
+        let bytes = receive_reply(node, client, link, region, command.may_block, pause_max).await?;
         if bytes.windows(b"-NOSCRIPT".len()).take(1 << 10).any(|word| word == b"-NOSCRIPT") {
             link.scripts.clear();
+        }
+        if command.may_block && is_forced_unblock(&bytes) {
+            // That node stops. The client's next command must not take a link to it that is still open.
+            link.is_shut_down = true;
+            node.regions.idle.borrow_mut().remove(&(group, me, region));
         }
         let is_unserved =
             command.may_block && matches!(bytes[..], [b'-' | b'_', ..] | [b'*' | b'$', b'-', ..]);
@@ -335,12 +344,13 @@ async fn receive_reply(
     node: &Node,
     client: &Connection,
     link: &mut Link,
+    home: RegionId,
     may_block: bool,
     pause_max: Duration,
 ) -> io::Result<BytesMut> {
     wait_for_room(node, client, link).await?;
     let (mut bytes, mut is_complete) = if may_block {
-        receive_blocked(client, link, pause_max).await?
+        receive_blocked(node, client, link, home, pause_max).await?
     } else {
         link.receive_part(pause_max).await?
     };
@@ -400,11 +410,25 @@ async fn follow_writes(
     Ok(())
 }
 
+/// Waits until a region has been unreachable or removed for `pause_max`. The link of a blocked command is
+/// silent anyway, and stays open if the process at its other end hangs.
+async fn until_lost(node: &Node, region: RegionId, pause_max: Duration) {
+    let mut lost_for = Duration::ZERO;
+    while lost_for < pause_max {
+        clock::sleep(HOME_CHECK_INTERVAL).await;
+        let is_lost =
+            node.other_region(region).is_none_or(|it| it.state == "unreachable" || it.role == "removed");
+        lost_for = if is_lost { lost_for + HOME_CHECK_INTERVAL } else { Duration::ZERO };
+    }
+}
+
 /// The first part of the reply to a command that may block.
 /// If the client leaves or is unblocked, the home is told so, and may still have served it.
 async fn receive_blocked(
+    node: &Node,
     client: &Connection,
     link: &mut Link,
+    home: RegionId,
     pause_max: Duration,
 ) -> io::Result<(BytesMut, bool)> {
     link.flush(pause_max).await?;
@@ -414,6 +438,7 @@ async fn receive_blocked(
         biased;
         received = link.receive_part(FOREVER) => return received,
         reason = client.unblock_requested() => reason,
+        () = until_lost(node, home, pause_max) => return Err(io::ErrorKind::TimedOut.into()),
     };
     link.shut_down().await?;
     let null: &[u8] = if client.protocol.get() == Protocol::Resp3 { b"_\r\n" } else { b"*-1\r\n" };

@@ -93,7 +93,8 @@ pub(crate) struct Link {
     pub(super) tells_digests: bool,
     /// The scripts that were sent over it.
     pub(super) scripts: BTreeSet<Arc<[u8]>>,
-    is_shut_down: bool,
+    /// One of its ends has closed, or is about to.
+    pub(super) is_shut_down: bool,
     /// The secret that it has proved.
     secret: Arc<str>,
     /// The other end does not know `MEMBER`.

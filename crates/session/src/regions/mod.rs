@@ -13,6 +13,7 @@
 //! | `rollback` | whether its home has lost a forwarded write |
 //! | `eviction` | asking the other regions before a shared key is evicted |
 //! | `removal` | the lost-writes file and the readiness of a region that is no member |
+//! | `lost` | the blocked clients and the cached values of a region that is unreachable or removed |
 //! | `status` | lag, backlog and warnings |
 
 mod addresses;
@@ -22,6 +23,7 @@ mod feeds;
 pub(crate) mod forward;
 pub(crate) mod identity;
 pub(crate) mod link;
+mod lost;
 mod pool;
 mod positions;
 mod removal;

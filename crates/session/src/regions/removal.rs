@@ -1,6 +1,7 @@
 //! What a node does once its region is no member: it saves the writes that the other regions lack, and
 //! reports that it is not ready.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -12,9 +13,9 @@ use quorate_keyspace::regions::{
 use quorate_keyspace::{CommandError, fork_time_of};
 use quorate_replica::recovery::void_file::VoidFile;
 
-use super::CHECK_INTERVAL;
 use super::identity::{ANY_REGION, Answer, Membership, OTHER_GROUP};
 use super::link::Link;
+use super::{CHECK_INTERVAL, lost};
 use crate::node::Node;
 
 /// How often a node asks the other regions, and looks for lost-writes files.
@@ -273,9 +274,12 @@ impl Node {
 /// Background task of every node.
 pub(super) async fn watch(node: &Node) {
     let reporting = async {
+        let mut members = BTreeSet::new();
         loop {
             node.report_readiness();
             node.follow_membership();
+            lost::unblock_clients(node);
+            lost::flush_caches(node, &mut members);
             clock::sleep(CHECK_INTERVAL).await;
         }
     };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_cluster::LOST_CHANGESETS_ADVICE;
 use quorate_env::Instant;
-use quorate_keyspace::regions::{LinkState, Reason, RegionReport, Regions};
+use quorate_keyspace::regions::{LinkState, Reason, RegionId, RegionReport, Regions};
 
 use crate::node::Node;
 
@@ -88,6 +88,16 @@ impl Node {
             retained_bytes: self.changesets.bytes(),
         };
         self.with_regions(describe).unwrap_or_default()
+    }
+
+    /// The role and the state of another region, unless this region has forgotten it.
+    pub(super) fn other_region(&self, id: RegionId) -> Option<ActiveRegion> {
+        let now_ms = self.now_ms();
+        let describe = |regions: &Regions| {
+            let report = regions.reports().into_iter().find(|report| report.id == id)?;
+            Some(self.describe_region(regions.me(), report, now_ms))
+        };
+        self.with_regions(describe).flatten()
     }
 
     fn describe_region(&self, me: u32, report: RegionReport, now_ms: u64) -> ActiveRegion {

@@ -271,6 +271,36 @@ fn a_timeout_applies_while_keys_are_locked() {
     assert!(matches!(&lab.values(waiter)[..], [reply] if reply.is_null()));
 }
 
+#[test]
+fn consumers_that_poll_empty_keys_do_not_lock_each_other_out() {
+    let mut lab = lab(0, Settings::default());
+    let (first, second) = (key_in(1, "a"), key_in(2, "b"));
+    let poll = format!("BRPOP {first} {second} 1");
+    let producer = lab.connect(1);
+    let consumers = Vec::from_iter((0..150).map(|n| lab.connect(1 + n % 3)));
+    for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)] {
+        lab.delay(from, to, 5 * MS);
+    }
+    consumers.iter().for_each(|line| say(&mut lab, *line, &poll));
+
+    let (mut jobs, mut timeouts) = (0, 0);
+    for tick in 0..500 {
+        if tick < 400 && tick % 40 == 20 {
+            say(&mut lab, producer, &format!("LPUSH {second} job"));
+        }
+        lab.run_for(10 * MS);
+        for line in &consumers {
+            for reply in lab.values(*line) {
+                assert_eq!(reply.as_error(), None);
+                jobs += usize::from(!reply.is_null());
+                timeouts += usize::from(reply.is_null());
+                say(&mut lab, *line, &poll);
+            }
+        }
+    }
+    assert!(jobs == 10 && timeouts >= 2 * consumers.len(), "{jobs} jobs, {timeouts} timeouts");
+}
+
 /// A transaction over several shards publishes a message.
 fn transaction_publishes(seed: u64) -> Vec<Violation> {
     let mut lab = lab(seed, Settings::default());

@@ -364,6 +364,20 @@ fn a_wrong_estimate_does_not_refuse_writes_for_good() {
     assert!(host.accepts_write(0));
 }
 
+/// Clients only overwrite the keys of log 1. The entries of log 0 must not keep the log files.
+#[test]
+fn an_idle_log_does_not_fill_the_disk() {
+    let mut host = Host::new(0, Settings::default().with("shard-logs", "separate").with("shards", "2"));
+    assert!(host.c.run_until(|c| c.shards(1).len() == 2 && c.slots_to_move() == 0, 20 * SECOND));
+    host.disk.set_capacity(Some(24 * MB));
+
+    let is_in_log_1 = |key: &usize| quorate_keyspace::slot(key.to_string().as_bytes()) >= 8192;
+    let keys = Vec::from_iter((0..).filter(is_in_log_1).take(70));
+    for (n, key) in keys.iter().cycle().take(350).enumerate() {
+        assert!(host.accepts_write(*key), "write {n} is refused with {} bytes on disk", host.disk.used());
+    }
+}
+
 #[test]
 fn writes_resume_after_a_passing_shortage() {
     let mut host = Host::new(0, Settings::default().with("disk-free-min", "20mb"));

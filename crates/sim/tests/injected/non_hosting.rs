@@ -79,8 +79,8 @@ fn all_hosting_nodes_restart_with_a_reply(seed: u64) -> Vec<Violation> {
     }
     lab.heal();
     lab.run_for(3 * SECOND);
-    let has_reply = !lab.values(line).is_empty();
-    unless(&lab, has_reply, Promise::Heals, "a client waits for what no replica knows of".to_owned())
+    let has_ended = !lab.values(line).is_empty() || lab.is_closed(line);
+    unless(&lab, has_ended, Promise::Heals, "a client waits for what no replica knows of".to_owned())
 }
 
 fn script_publishes(seed: u64) -> Vec<Violation> {

@@ -65,14 +65,14 @@ impl Scene {
     }
 
     /// Whether a node is a voter of log 0.
-    fn votes(&self, node: usize) -> bool {
+    pub(super) fn votes(&self, node: usize) -> bool {
         let voters = self.lab.c.view(1).expect("it runs").voters;
         self.lab.c.member_id(node).is_some_and(|id| voters.contains(&id))
     }
 
     /// A log that the leader of log 0 does not host, and two of its nodes whose loss leaves log 0 its
     /// majority.
-    fn losable(&self) -> (usize, Vec<usize>, usize) {
+    pub(super) fn losable(&self) -> (usize, Vec<usize>, usize) {
         let log = (1..3).find(|log| !self.hosts[*log].contains(&self.hosts[0][0])).expect("no node has both");
         let mut hosts = self.hosts[log].clone();
         hosts[1..].sort_by_key(|n| self.votes(*n));
@@ -91,7 +91,7 @@ impl Scene {
         (0..20).find_map(|_| self.lab.hear(line))
     }
 
-    fn recover(&mut self, at: usize, lost: &[usize]) {
+    pub(super) fn recover(&mut self, at: usize, lost: &[usize]) {
         let reply = self.try_to_recover(at, lost);
         assert!(
             reply.as_ref().is_some_and(|reply| reply.as_array().is_some()),

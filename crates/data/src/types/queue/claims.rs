@@ -32,6 +32,8 @@ pub struct Claim {
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 /// The most batches of due jobs that one job with a priority makes ready.
 const PRIORITY_BATCHES_MAX: usize = 100;
+/// The most late jobs that one claim fails on its way to a job that is still in time.
+const LATE_JOBS_MAX: usize = 10 * BATCH_SIZE;
 
 impl Queue {
     /// The limit on the attempts of a job.
@@ -136,9 +138,7 @@ impl Queue {
         for _ in 0..BATCH_SIZE {
             let end = self.by_deadline.get(0).copied().filter(|(end, _)| *end <= now.overdue_ms());
             let Some((_, number)) = end else { break };
-            let reason =
-                self.job(number).filter(|job| job.state == State::Dependent).map(|job| job.reason.clone());
-            self.fail(number, now.ms, reason.as_deref().unwrap_or(b"it was not done in its time"));
+            self.fail_late_job(number, now.ms);
         }
         let before = self.claimed.position(|(until, _)| *until <= self.checked_until_ms);
         let late: Vec<u64> =
@@ -152,6 +152,31 @@ impl Queue {
             }
         }
         self.checked_until_ms = self.checked_until_ms.max(now.overdue_ms());
+    }
+
+    /// Fails a job whose deadline has passed.
+    pub fn fail_late_job(&mut self, number: u64, now_ms: u64) {
+        let reason =
+            self.job(number).filter(|job| job.state == State::Dependent).map(|job| job.reason.clone());
+        self.fail(number, now_ms, reason.as_deref().unwrap_or(b"it was not done in its time"));
+    }
+
+    fn is_late(&self, number: u64, ms: u64) -> bool {
+        self.job(number).is_some_and(|job| job.is_late(ms))
+    }
+
+    /// The oldest expired claim, in one group or in all.
+    fn first_expired_claim(&self, group: Option<&[u8]>, now: QueueTime) -> Option<(u64, u64)> {
+        let claimed = group.map_or(Some(&self.claimed), |group| self.groups.claimed(group))?;
+        claimed.get(0).copied().filter(|(until, _)| *until <= now.overdue_ms())
+    }
+
+    /// Whether a late job is next in line. After a [claim](Self::claim), jobs that are in time may be left
+    /// behind it.
+    #[must_use]
+    pub fn has_late_backlog(&self, group: Option<&[u8]>, now: QueueTime) -> bool {
+        let mut next = self.groups.next(group).into_iter().chain(self.first_expired_claim(group, now));
+        next.any(|(_, number)| self.is_late(number, now.ms))
     }
 
     /// Claims up to `count` jobs, from one group or from all, with a visibility timeout of `ms`. `token`
@@ -170,6 +195,7 @@ impl Queue {
     ) -> Vec<Claim> {
         self.advance_to(now);
         let (mut claimed, mut has_redelivery, mut bytes) = (Vec::new(), false, 0);
+        let mut late_jobs = 0;
         while claimed.len() < count
             && bytes < REQUEST_BYTES_MAX
             && !self.settings.is_paused
@@ -177,17 +203,23 @@ impl Queue {
         {
             let has_room = (self.claimed.len() as u64) < self.settings.limit;
             let ready = self.groups.next(group).filter(|_| has_room);
-            let late = group.map_or(Some(&self.claimed), |group| self.groups.claimed(group));
-            let late =
-                late.and_then(|claimed| claimed.get(0)).filter(|(until, _)| *until <= now.overdue_ms());
-            let late = late.filter(|_| !has_redelivery);
-            let Some((_, number)) = ready.into_iter().chain(late.copied()).min() else {
+            let expired = self.first_expired_claim(group, now).filter(|_| !has_redelivery);
+            let Some((_, number)) = ready.into_iter().chain(expired).min() else {
                 // The ready jobs may all belong to groups that are at their limit.
                 if has_room && self.make_ready(now) {
                     continue;
                 }
                 break;
             };
+            // `advance_to` fails only one batch, and none during the grace period.
+            if self.checks_deadlines && self.is_late(number, now.ms) {
+                if late_jobs == LATE_JOBS_MAX {
+                    break;
+                }
+                self.fail_late_job(number, now.ms);
+                late_jobs += 1;
+                continue;
+            }
             let is_redelivery = self.job(number).is_some_and(|job| job.tries > 0);
             if is_redelivery && has_redelivery {
                 break;
@@ -225,6 +257,20 @@ impl Queue {
     #[must_use]
     pub fn is_valid_token(&self, token: u64) -> bool {
         self.claimed_job(token).is_some()
+    }
+
+    /// Whether a token belongs to a job that has missed its deadline. The grace period does not apply:
+    /// it can differ between the workspace of a transaction and the shard that repeats its commands.
+    #[must_use]
+    pub fn is_late_claim(&self, token: u64, now_ms: u64) -> bool {
+        self.claimed_job(token).is_some_and(|number| self.is_late(number, now_ms))
+    }
+
+    /// Fails the job of a token if it has missed its deadline. Its name stays reserved for the worker.
+    pub fn fail_late_claim(&mut self, token: u64, now_ms: u64) {
+        if let Some(number) = self.claimed_job(token).filter(|number| self.is_late(*number, now_ms)) {
+            self.fail_late_job(number, now_ms);
+        }
     }
 
     /// Acknowledges a job as done. Returns false if the fencing token is stale.

@@ -254,6 +254,12 @@ impl Job {
             .or(self.task.caller)
     }
 
+    /// Whether the job has a deadline at or before `ms`.
+    #[must_use]
+    pub fn is_late(&self, ms: u64) -> bool {
+        (1..=ms).contains(&self.expires_at_ms)
+    }
+
     /// The WITHIN deadline if the job is due at `due_ms`, or 0 if it has no WITHIN or waits for other jobs.
     pub(super) fn deadline_from(&self, due_ms: u64) -> u64 {
         if self.within_ms > 0 && self.after.is_empty() { due_ms.saturating_add(self.within_ms) } else { 0 }

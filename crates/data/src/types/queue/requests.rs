@@ -33,7 +33,14 @@ impl Queue {
             && !is_injected(Bug::RepeatedClaimTakesMore)
     }
 
-    /// Extends those claims to at least `until_ms`, and returns them in their original order.
+    /// The jobs of those claims that have missed their deadlines.
+    #[must_use]
+    pub fn late_jobs_of(&self, request: ClaimRequest, now_ms: u64) -> Vec<u64> {
+        let is_late = |number: &u64| self.job(*number).is_some_and(|job| job.is_late(now_ms));
+        numbers_at(&self.requests, request.0.get()).filter(is_late).collect()
+    }
+
+    /// Extends the claims of a request to at least `until_ms`, and returns them in their original order.
     pub fn repeat_claims(&mut self, request: ClaimRequest, until_ms: u64) -> Vec<Claim> {
         let token_of = |number| match self.job(number)?.state {
             State::Claimed { token, .. } => Some((token, number)),

@@ -224,3 +224,26 @@ fn a_reserved_name_becomes_a_delay_in_a_copy() {
     let copy = queue.without_reservations();
     assert_eq!((copy.next_event(now(10)), copy.next_timer(now(10))), (Some(100), None));
 }
+
+#[test]
+fn a_late_job_is_not_claimed_in_a_backlog_or_in_the_grace_period() {
+    for (late_jobs, grace_ms, empty_claims) in [(2500, 0, 0), (5, 1000, 0), (10_001, 1000, 1)] {
+        let mut queue = Queue::default();
+        queue.set_level(crate::level::behaviour(crate::level::NEWEST));
+        for _ in 0..late_jobs {
+            queue.push(Job { within_ms: 10, ..job("", "late", 1) }, false);
+        }
+        queue.push(Job { within_ms: 100, ..job("fresh", "x", 2) }, false);
+
+        let time = QueueTime { ms: 50, grace_ms };
+        for _ in 0..empty_claims {
+            assert!(queue.claim(None, time, 500, 1, None, || 7).is_empty());
+            assert!(queue.has_late_backlog(None, time));
+        }
+        let claims = queue.claim(None, time, 500, 1, None, || 7);
+        assert_eq!(claims[0].job.id(), b"fresh");
+        assert_eq!(queue.len(), 1);
+
+        assert!(!queue.is_late_claim(7, 101) && queue.is_late_claim(7, 102));
+    }
+}

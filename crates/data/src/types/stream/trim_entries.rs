@@ -30,6 +30,7 @@ pub enum Removable {
 pub struct TrimPlan {
     nodes: Vec<NodePlan>,
     removed: u64,
+    skipped: u64,
     /// From the first to the last entry that is removed.
     ids: Option<RangeInclusive<StreamId>>,
 }
@@ -46,6 +47,12 @@ impl TrimPlan {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
+    }
+
+    /// The number of pending entries that the trim passes and keeps.
+    #[must_use]
+    pub fn skipped(&self) -> u64 {
+        self.skipped
     }
 
     fn note_removed(&mut self, id: StreamId) {
@@ -103,7 +110,7 @@ impl Stream {
     /// Finds the entries that a trim removes. `trim.approximate` has no effect; `trim.limit` has.
     #[must_use]
     pub fn plan_trim(&self, trim: &Trim, removable: Removable) -> TrimPlan {
-        let (read_to, mut skips_left) = match removable {
+        let (read_to, skipped_max) = match removable {
             Removable::All => (None, u64::MAX),
             Removable::Acknowledged { skipped_max } => (self.groups().map(Group::last_id).min(), skipped_max),
         };
@@ -123,12 +130,13 @@ impl Stream {
             places.clear();
             for entry in node.all_entries().filter(|entry| !entry.is_deleted()) {
                 let is_kept = is_short(len) || matches!(trim.to, TrimTo::MinId(min) if entry.id >= min);
-                if is_kept || skips_left == 0 || read_to.is_some_and(|read_to| entry.id > read_to) {
+                if is_kept || plan.skipped == skipped_max || read_to.is_some_and(|read_to| entry.id > read_to)
+                {
                     is_last = true;
                     break;
                 }
                 if pending.as_mut().is_some_and(|pending| pending.is_pending(entry.id)) {
-                    skips_left -= 1;
+                    plan.skipped += 1;
                 } else {
                     places.push(entry.offset());
                     plan.note_removed(entry.id);

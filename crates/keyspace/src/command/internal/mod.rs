@@ -5,6 +5,7 @@ pub(crate) mod close_logs;
 pub(crate) mod participant;
 pub(crate) mod rewrite;
 pub(crate) mod shared_locks;
+pub(crate) mod shared_state;
 pub(crate) mod slot_migration;
 pub(crate) mod two_phase_commit;
 

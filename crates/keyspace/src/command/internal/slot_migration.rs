@@ -35,7 +35,7 @@ const VERSION_MAX: u64 = 1 << 47;
 /// An upper bound on the changes in the entries that a log has lost.
 const LOST_VERSIONS: u64 = 1 << 32;
 
-fn put(steps: &mut Vec<u8>, db: usize, line: &[&[u8]]) {
+pub(super) fn put(steps: &mut Vec<u8>, db: usize, line: &[&[u8]]) {
     put_step(steps, db, 0, 0, line);
 }
 
@@ -82,7 +82,13 @@ impl Keyspace {
     /// share (R23).
     #[must_use]
     pub fn shard_bootstrap_steps(&self, slot_map: &SlotMap) -> Vec<u8> {
-        let (mut steps, number) = (Vec::new(), (slot_map.count() - 1).to_string());
+        self.bootstrap_steps_of(slot_map.count() - 1, slot_map)
+    }
+
+    /// The steps that turn an empty keyspace into `shard`.
+    pub(super) fn bootstrap_steps_of(&self, shard: usize, slot_map: &SlotMap) -> Vec<u8> {
+        let mut steps = Vec::new();
+        let number = shard.to_string();
         let mut line: Vec<&[u8]> = vec![b"\0bootstrap", &self.meta.hash_key, &self.meta.cluster_id];
         line.extend([SHARD.as_bytes(), number.as_bytes()]);
         let common = self.meta.metadata.iter().filter(|(name, _)| is_inherited(name));
@@ -105,25 +111,6 @@ impl Keyspace {
         // to own.
         for (name, value) in captures {
             put(&mut steps, 0, &[b"\0directory.set", name.as_bytes(), value]);
-        }
-        steps
-    }
-
-    /// The steps that give a shard the slot map and this shard's parameters, users and functions, after a log
-    /// has lost entries (R145).
-    #[must_use]
-    pub fn resync_steps(&self, slot_map: &SlotMap) -> Vec<u8> {
-        let (mut steps, mut line) = (Vec::new(), vec![b"\0resync".to_vec(), slot_map.to_string().into()]);
-        put_users(&self.meta.users, &mut |piece| line.push(piece.to_vec()));
-        put(&mut steps, 0, &line.iter().map(Vec::as_slice).collect::<Vec<_>>());
-        for (name, value) in self.meta.metadata.iter().filter(|(name, _)| name.starts_with("config.")) {
-            put(&mut steps, 0, &[b"\0directory.set", name.as_bytes(), value]);
-        }
-        for library in self.scripts.libraries.values() {
-            put(&mut steps, 0, &[b"FUNCTION", b"LOAD", b"REPLACE", &library.code]);
-        }
-        if self.level().has_search {
-            put(&mut steps, 0, &[b"\0indexes", &self.meta.indexes.encode()]);
         }
         steps
     }

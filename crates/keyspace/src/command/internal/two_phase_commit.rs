@@ -29,6 +29,8 @@ type Outcome = Result<(), CommandError>;
 
 /// A pseudo-command among steps: the following steps run as the user with this id.
 const BY: &[u8] = b"\0by";
+/// A pseudo-command among steps: the next step runs with a grace period that ends at this time.
+const GRACE: &[u8] = b"\0grace";
 
 pub(crate) fn tid(ctx: &WriteCtx<'_>) -> Result<TxnId, CommandError> {
     TxnId::from_bytes(ctx.arg(1)).ok_or(CommandError::SYNTAX)
@@ -205,11 +207,17 @@ impl Keyspace {
     /// Executes the command lines of steps, at the current time and within the current command.
     pub(in crate::command) fn execute_step_lines(&mut self, mut steps: &[u8]) {
         self.caller = NODE_USER;
+        let mut next_grace_ms = None;
         while let Ok(Some(step)) = take_step(&mut steps) {
             if let [BY, user] = step.args[..] {
                 self.caller = number(user).unwrap_or(NODE_USER);
                 continue;
             }
+            if let [GRACE, ms] = step.args[..] {
+                next_grace_ms = number(ms).ok();
+                continue;
+            }
+            let grace_ms = next_grace_ms.take();
             let command = resolve_logged(&step.args, self.level());
             let Some(command) = command.ok().filter(|_| step.db < self.databases()) else { continue };
             if self.memory_short && command.flags.contains(Flags::DENYOOM) {
@@ -221,8 +229,10 @@ impl Keyspace {
             let reply = &mut Reply::discard().bounded(self.level());
             // The workspace has counted the hits and misses.
             let source = Source::Command(&Default::default());
+            let own_grace_ms = grace_ms.map(|ms| std::mem::replace(&mut self.meta.grace_ms, ms));
             // Errors are ignored: a failed command changes nothing, here as in the workspace.
             self.invoke(command, Call { db: step.db, args: &step.args, seed: step.seed, source }, reply);
+            self.meta.grace_ms = own_grace_ms.unwrap_or(self.meta.grace_ms);
             self.flush_captures();
             self.meta.last_token = self.meta.last_token.max(last_token);
         }

@@ -309,7 +309,10 @@ impl<'a> ReadCtx<'a> {
 
     /// Declares that the reply depends on every key of the selected database.
     pub(crate) fn depend_on_database(&self) {
-        self.keyspace.needs_all(AllKeys::Loaded);
+        let is_flushed =
+            self.keyspace.access_set.as_ref().is_some_and(|set| set.origin_of(self.db).is_none());
+        self.keyspace.needs_all(if is_flushed { AllKeys::Locked } else { AllKeys::Loaded });
+
         let database = &self.keyspace.databases[self.db];
         if let Some(deadline_ms) = database.first_expiry_after(self.time_ms()) {
             self.depend_on_expiry(deadline_ms);

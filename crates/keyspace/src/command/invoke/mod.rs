@@ -6,6 +6,7 @@
 //! | `execute` | resolves and admits a read or a command of a log entry, and invokes it |
 //! | `charge` | charges the command for its work and its memory |
 //! | `context` | what a handler can access |
+//! | `discovery` | finds the undeclared keys of a cross-shard script in one run |
 //! | `meter`, `panic_isolation` | statistics; a panic fails only its command |
 //! | `remote` | commands of a cross-shard transaction on large values of other nodes |
 //! | `searches` | passes the searches of a read-only transaction or script to the node |
@@ -13,6 +14,7 @@
 
 mod charge;
 pub(crate) mod context;
+pub(crate) mod discovery;
 pub(crate) mod execute;
 mod isolated;
 pub(crate) mod meter;

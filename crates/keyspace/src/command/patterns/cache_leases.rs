@@ -12,6 +12,7 @@ use crate::command::{Command, Flags, KeyFlags, Props};
 use crate::state::keyspace::Keyspace;
 use crate::state::patterns::blocked_clients::{BlockRequest, BlockedOn};
 use crate::state::patterns::cache_leases::CacheLease;
+use crate::state::requests::budget::Enforcement;
 
 type Outcome = Result<(), CommandError>;
 
@@ -66,7 +67,11 @@ pub(crate) fn getlease(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
     }
     let (leases, owner) = (&ctx.keyspace.meta.leases, ctx.keyspace.new_owner());
     let share = ctx.keyspace.bookkeeping_share();
-    let is_full = if ctx.keyspace.level().owns_sessions {
+    // The client of a committed transaction has its token already.
+    let is_committed = ctx.keyspace.budget.enforcement == Enforcement::Committed;
+    let is_full = if is_committed && ctx.keyspace.level().commits_cache_leases {
+        false
+    } else if ctx.keyspace.level().owns_sessions {
         leases.is_full_for(owner, key, share)
     } else {
         leases.is_full()

@@ -160,7 +160,7 @@ impl Keyspace {
         let number = parse_i64(token).and_then(|token| u64::try_from(token).ok());
         match held {
             Some(Value::Lock(lock)) => number == Some(lock.token()),
-            Some(Value::Queue(queue)) => number.is_some_and(|number| queue.is_valid_token(number)),
+            Some(Value::Queue(queue)) => number.is_some_and(|number| self.holds_job(queue, number)),
             _ => self.holds_lease(db, key, token),
         }
     }

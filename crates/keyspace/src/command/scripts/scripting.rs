@@ -360,6 +360,7 @@ impl<'a> ScriptCalls<'a> {
         }
         let (db, seed) = (self.db, Random::for_command(self.seed, self.count, 0));
         self.keyspace.load_from_view(db, args, seed);
+        self.keyspace.discover_keys(command, db, args, seed);
         self.keyspace.begin_step();
         self.keyspace.end_leases_for(command, self.db, args);
         if matches!(command.handler, Handler::Write(_) | Handler::SessionOrWrite(_)) {
@@ -439,7 +440,9 @@ impl<'a> Calls<'a> for ScriptCalls<'a> {
     }
 
     fn is_abandoned(&self) -> bool {
-        self.keyspace.write_set.as_ref().is_some_and(|set| set.is_aborted) || self.keyspace.has_view_failed()
+        self.keyspace.write_set.as_ref().is_some_and(|set| set.is_aborted)
+            || self.keyspace.has_view_failed()
+            || self.keyspace.has_copied_too_much()
     }
 }
 

@@ -197,6 +197,13 @@ impl Command {
         self.flags.contains(Flags::BLOCKING) && self.blocks.is_none_or(|waits| waits(args))
     }
 
+    /// Whether it pops or moves an element of a list or a sorted set, and blocks while there is none.
+    #[must_use]
+    pub fn is_blocking_pop(&self) -> bool {
+        self.flags.contains(Flags::BLOCKING)
+            && self.categories.intersects(Categories::LIST | Categories::SORTEDSET)
+    }
+
     /// The name without the container's.
     #[must_use]
     pub fn short_name(&self) -> &'static str {

@@ -263,14 +263,16 @@ pub(crate) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let wanted = ctx.keyspace.first_stream_id(key).filter(is_next).map_or(args.id, RequestedId::Exactly);
     let id = new_id(old, wanted, now_ms, pairs)?;
 
-    reply.set_scanned(trim_steps(old, args.mode, EXAMINED_MAX));
+    reply.set_scanned(trim_steps(old, args.mode));
     let mut add = |stream: &mut Stream| {
         stream.append(id, pairs, &rules);
         if let Some(message) = &message {
             message.record(stream, id, now_ms);
         }
-        let removed = args.trim.map_or(0, |trim| trim_now(stream, &trim, args.mode, EXAMINED_MAX, level));
-        reply.set_scanned(reply.scanned() + removed_steps(stream, args.mode, removed));
+        let (removed, skipped) =
+            args.trim.map_or((0, 0), |trim| trim_now(stream, &trim, args.mode, EXAMINED_MAX, level));
+        let steps = removed_steps(stream, args.mode, removed) + skipped_steps(stream, skipped);
+        reply.set_scanned(reply.scanned() + steps);
         (removed, stream.apply_retention(now_ms))
     };
     // The type is checked already, so skip the extra lookup of `modify_stream`.
@@ -314,23 +316,25 @@ fn charge_trimmed(ctx: &mut WriteCtx<'_>, mode: Option<Mode>, removed: u64) {
     }
 }
 
-/// Trims, and returns the number of removed entries. From cluster version 6 on, subscribers learn what they
-/// have missed.
+/// Trims, and returns the numbers of removed and of skipped entries. From cluster version 6 on, subscribers
+/// learn what they have missed.
 fn trim_now(
     stream: &mut Stream,
     trim: &Trim,
     mode: Option<Mode>,
     looked_at_max: u64,
     level: &Behaviour,
-) -> u64 {
+) -> (u64, u64) {
     if let Some(removable) = removable(mode, looked_at_max, level) {
         let plan = stream.plan_trim(trim, removable);
         if mode == Some(Mode::DelRef) {
             stream.remove_planned_references(&plan);
         }
-        return stream.execute_trim(&plan);
+        return (stream.execute_trim(&plan), plan.skipped());
     }
-    match mode {
+
+    // These cluster versions do not charge for skipped entries.
+    let removed = match mode {
         Some(Mode::Acked) => {
             let limit = if trim.limit == 0 { looked_at_max } else { trim.limit };
             let ids = stream.surplus_not_needed(&Trim { limit, ..*trim });
@@ -345,7 +349,8 @@ fn trim_now(
         }
         _ if level.supports_once => stream.trim_and_record(trim),
         _ => stream.trim(trim),
-    }
+    };
+    (removed, 0)
 }
 
 fn new_id(
@@ -378,14 +383,18 @@ pub(crate) fn xtrim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let args = TrimArgs::parse(ctx.args, false, &ctx.rules(), level)?;
     let (trim, mode) = (args.trim.ok_or(CommandError::SYNTAX)?, args.mode);
 
-    reply.set_scanned(trim_steps(ctx.get_stream(key)?, mode, u64::MAX));
+    reply.set_scanned(trim_steps(ctx.get_stream(key)?, mode));
     let would_trim = ctx.get_stream(key)?.is_some_and(|stream| match removable(mode, u64::MAX, level) {
-        Some(removable) => !stream.plan_trim(&trim, removable).is_empty(),
+        Some(removable) => {
+            let plan = stream.plan_trim(&trim, removable);
+            reply.set_scanned(reply.scanned() + skipped_steps(stream, plan.skipped()));
+            !plan.is_empty()
+        }
         None if mode == Some(Mode::Acked) => !stream.surplus_not_needed(&trim).is_empty(),
         None => stream.would_trim(&trim),
     });
     let gone = match would_trim {
-        true => ctx.modify_stream(key)?.map_or(0, |stream| trim_now(stream, &trim, mode, u64::MAX, level)),
+        true => ctx.modify_stream(key)?.map_or(0, |stream| trim_now(stream, &trim, mode, u64::MAX, level).0),
         false => 0,
     };
     if gone > 0 {
@@ -546,12 +555,17 @@ fn removed_steps(stream: &Stream, mode: Option<Mode>, removed: u64) -> u64 {
     stream.groups().map(|group| removed.min(group.pending_len() as u64)).sum::<u64>() * GROUP_STEPS
 }
 
-/// The work of a trim apart from the entries that it removes. ACKED skips up to `skipped_max` pending
-/// entries, each in the groups that have it.
-fn trim_steps(stream: Option<&Stream>, mode: Option<Mode>, skipped_max: u64) -> u64 {
+/// The work of a trim apart from the entries that it removes or skips.
+fn trim_steps(stream: Option<&Stream>, mode: Option<Mode>) -> u64 {
     let (Some(stream), Some(Mode::Acked | Mode::DelRef)) = (stream, mode) else { return 0 };
+    (1 + stream.group_count() as u64) * GROUP_STEPS
+}
+
+/// The work of skipping pending entries in an ACKED trim, each in the groups that have it.
+fn skipped_steps(stream: &Stream, skipped: u64) -> u64 {
+    if skipped == 0 {
+        return 0;
+    }
     let pending: usize = stream.groups().map(Group::pending_len).sum();
-    let groups = stream.group_count() as u64;
-    let skipped = if mode == Some(Mode::Acked) { skipped_max.min(stream.len() as u64) } else { 0 };
-    (1 + groups + 2 * (pending as u64).min(skipped * groups)) * GROUP_STEPS
+    2 * (pending as u64).min(skipped * stream.group_count() as u64) * GROUP_STEPS
 }

@@ -66,6 +66,10 @@ impl Keyspace {
             self.change_queue(db, key, |queue| queue.finish_call(job.number, now_ms, CallResult::Done));
             return 0;
         }
+        if self.is_job_late(job) {
+            self.change_queue(db, key, |queue| queue.fail_late_job(job.number, now_ms));
+            return 0;
+        }
         let (words, refusal, meter) = self.prepare_call(job);
         let args: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
         let call = Call { db, key, job, args: &args, refusal, seed, meter };
@@ -227,6 +231,10 @@ impl Keyspace {
         let is_due =
             |job: &&Job| job.due_ms == due_ms && job.state == State::Waiting && job.task.caller.is_some();
         let Some(job) = queue.and_then(|queue| queue.job(number)).filter(is_due).cloned() else { return };
+        if self.is_job_late(&job) {
+            // The timer of its shard fails it.
+            return;
+        }
         let (words, refusal, meter) = self.prepare_call(&job);
         let args: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
         let call = Call { db, key, job: &job, args: &args, refusal, seed, meter };
@@ -241,7 +249,12 @@ impl Keyspace {
         // The shards execute only the steps, so dropping the steps rolls the job back.
         let steps = self.access_set.as_ref().map(|access_set| access_set.steps.clone());
         let was_too_large = self.access_set.as_ref().is_some_and(|set| set.is_too_large);
-        let called = admitted.map_or_else(|called| called, |()| self.execute_call(&call));
+        let failure = self.access_set.as_ref().and_then(|set| set.job_failure.clone());
+        let called = match (admitted, failure) {
+            (Ok(()), Some(error)) => CallResult::Failed(error.text().into()),
+            (Ok(()), None) => self.execute_call(&call),
+            (Err(called), _) => called,
+        };
         let is_too_large = !was_too_large
             && self.access_set.as_mut().is_some_and(|set| std::mem::take(&mut set.is_too_large));
         let called = if is_too_large { CallResult::Failed(WRITES_TOO_LARGE.text().into()) } else { called };

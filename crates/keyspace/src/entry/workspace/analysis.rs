@@ -13,7 +13,7 @@ use crate::state::sharding::slot_map::SlotMap;
 /// The keys and other state that the commands of a transaction need.
 #[derive(Debug, Default)]
 pub(super) struct Needs {
-    /// The keys that they name, in order.
+    /// The keys that they name.
     pub(super) keys: Vec<Box<[u8]>>,
     /// They may access keys that they do not name.
     pub(super) has_undeclared_keys: bool,
@@ -46,7 +46,20 @@ impl Needs {
                 }
             }
         }
+        if needs.may_find_keys() {
+            needs.keys.sort_unstable();
+        }
         needs
+    }
+
+    pub(super) fn may_find_keys(&self) -> bool {
+        self.has_undeclared_keys || self.has_scripts
+    }
+
+    /// Whether a loaded key is one that the commands have found by running. The size of the request does not
+    /// limit the number of those.
+    pub(super) fn is_undeclared(&self, key: &[u8]) -> bool {
+        self.may_find_keys() && self.keys.binary_search_by(|named| (**named).cmp(key)).is_err()
     }
 
     /// Adds a command line, unwrapping `\0call` and ONCE. Deeper nesting is never executed.

@@ -10,6 +10,9 @@
 //!              ─▶ the reply, and the writes for each shard ─▶ clear
 //! ```
 //!
+//! A script may end at its first missing key. Once all shards are locked, [`Workspace::discover`] finds all
+//! its keys in one run.
+//!
 //! `analysis` finds the keys that commands name. `remote_read` fetches small values from a shard that this
 //! node does not host, and `remote_calls` executes commands on the large ones.
 //! `view_reads` executes the reads of `QUORATE SNAPSHOT`, and `search_reads` the transactions and scripts
@@ -26,12 +29,14 @@ mod view_reads;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quorate_data::error::CommandError;
 use quorate_script::{LogLine, Sha};
 
 use super::apply::{Host, NoHost};
 use super::batch::{BatchBuilder, Element, Header, parse_header, patch_header};
 use super::lock_conflict::{is_internal, lines};
 use crate::command::internal::participant::put_step;
+use crate::command::invoke::discovery::with_logs;
 use crate::command::reply::Reply;
 use crate::command::routing::{script_of, unwrap_once};
 use crate::command::{Props, has_props};
@@ -47,8 +52,10 @@ use crate::state::patterns::once_sessions::OnceSessions;
 use crate::state::sharding::slot_map::SlotMap;
 use crate::state::storage::counters::Usage;
 use crate::state::storage::database::Database;
+use crate::state::storage::hll_cache::HllCache;
 use crate::state::storage::table::Record;
 use crate::state::transactions::access_set::{AccessSet, AllKeys};
+use crate::state::transactions::copies::{name_bytes, record_bytes};
 use crate::state::transactions::remote_keys::listings::end_of;
 use analysis::Needs;
 
@@ -105,6 +112,9 @@ pub struct RunResult {
     pub needs_remote: bool,
     /// The writes exceed their limit. There is no reply, and nothing to commit.
     pub is_too_large: bool,
+    /// The keys exceed the [limit of their copies](Workspace::limit_copies). There is no reply, and nothing
+    /// to commit.
+    pub lacks_memory: bool,
     /// A command blocks on a key. It has neither replied nor changed anything.
     pub blocked: Option<BlockedCommand>,
     /// The encoded writes for each shard. Empty for a read-only run.
@@ -129,7 +139,13 @@ impl RunResult {
     /// Whether the run had everything it needed, so that its result is valid.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.missing.is_empty() && self.needs_all.is_none() && !self.needs_remote && !self.is_too_large
+        self.missing.is_empty() && self.needs_all.is_none() && !self.needs_remote && !self.is_refused()
+    }
+
+    /// Whether the request exceeds a limit, so that no further run can succeed.
+    #[must_use]
+    pub fn is_refused(&self) -> bool {
+        self.is_too_large || self.lacks_memory
     }
 }
 
@@ -171,10 +187,21 @@ impl Workspace {
         self.payload = batch.finish(&Header::default());
     }
 
+    /// Limits the memory for the keys that the commands do not name. Beyond it, nothing more is loaded, and a
+    /// run [lacks memory](RunResult::lacks_memory).
+    pub fn limit_copies(&mut self, bytes_max: u64) {
+        self.access_set().copies.bytes_max = bytes_max;
+    }
+
+    /// Makes the job of the request fail with this error, instead of running.
+    pub fn fail_job(&mut self, error: CommandError) {
+        self.access_set().job_failure = Some(error);
+    }
+
     /// Loads a key from its shard, in all databases, or records that it does not exist. Of a remote key it
     /// loads no value.
     pub fn load(&mut self, shard: &Keyspace, key: &[u8]) {
-        if !self.access_set().mark_loaded(key) {
+        if self.keyspace.has_copied_too_much() || !self.access_set().mark_loaded(key) {
             return;
         }
         let (number, hash) = (self.access_set().slot_map.shard_of(key), shard.hash(key));
@@ -182,6 +209,7 @@ impl Workspace {
         self.access_set().captures.extend(into_key.cloned());
         let is_local = self.access_set().remote.get(key).is_none();
         let loaded = &mut self.loaded;
+        let first = loaded.records.len();
         for (db, database) in shard.databases.iter().enumerate().filter(|_| is_local) {
             if !database.table.is_empty() {
                 loaded.records.extend(database.table.get(hash, key).map(|record| (db, hash, record.clone())));
@@ -189,6 +217,12 @@ impl Workspace {
             if let Some(lease) = shard.meta.leases.get(db, key) {
                 loaded.leases.put(db, key, lease);
             }
+        }
+
+        if self.needs.is_undeclared(key) {
+            let of_records: u64 =
+                loaded.records[first..].iter().map(|(.., record)| record_bytes(record)).sum();
+            self.access_set().copies.charge(name_bytes(key) + of_records);
         }
         self.load_shard_state(shard, number);
     }
@@ -208,10 +242,19 @@ impl Workspace {
     pub fn load_all(&mut self, number: usize, shard: &Keyspace) {
         for (db, database) in shard.databases.iter().enumerate() {
             for (hash, record) in database.table.iter_from(0) {
+                if self.keyspace.has_copied_too_much() {
+                    return;
+                }
                 if !self.access_set().is_loaded(record.key.as_bytes()) {
+                    self.access_set().copies.charge(record_bytes(record));
                     self.loaded.records.push((db, hash, record.clone()));
                 }
             }
+        }
+
+        self.access_set().copies.charge(2 * shard.meta.leases.bytes() as u64);
+        if self.keyspace.has_copied_too_much() {
+            return;
         }
         let loaded = &mut self.loaded;
         shard.meta.leases.iter().for_each(|((db, key), lease)| loaded.leases.put(*db, key, *lease));
@@ -247,6 +290,9 @@ impl Workspace {
     /// The replies that the host gets are valid only if nothing is missing. The host is not notified of a
     /// command that blocks.
     pub fn run(&mut self, coordinator: &Keyspace, header: &Header, host: &mut dyn Host) -> RunResult {
+        if self.keyspace.has_copied_too_much() {
+            return RunResult { lacks_memory: true, ..RunResult::default() };
+        }
         let access_set = self.keyspace.access_set.get_or_insert_default();
         let missing: BTreeSet<_> = self.needs.keys.iter().filter(|key| !access_set.is_loaded(key)).collect();
         if !missing.is_empty() {
@@ -273,6 +319,25 @@ impl Workspace {
             host.debug_sleep(slept_ms);
         }
         ran
+    }
+
+    /// Executes the commands only to find the keys that they need beyond the loaded ones. A script loads each
+    /// from `logs` when it needs it, until the copies exceed their limit.
+    ///
+    /// `logs` are all shards, from shard 0 on, and must be locked. The next run needs a new [`Self::begin`].
+    pub fn discover(&mut self, logs: &[&Keyspace], header: &Header) -> Vec<Vec<u8>> {
+        let set = self.access_set();
+        debug_assert!(set.all_locked, "a key is loaded only under a lock");
+        debug_assert!(set.remote.is_empty(), "a discovery run makes no calls to other nodes");
+        self.prepare(logs[0], header);
+
+        let mut missing = Vec::new();
+        let mut found = with_logs(logs, || missing = self.apply(logs[0], &mut NoHost, &mut 0).missing);
+        found.append(&mut missing);
+
+        // The next run may have other values under the same versions.
+        self.keyspace.hll_cache = HllCache::default();
+        found
     }
 
     /// The writes that add the scripts of this run to a shard that lacks them.
@@ -370,6 +435,7 @@ impl Workspace {
             needs_all,
             needs_remote: false,
             is_too_large,
+            lacks_memory: false,
             blocked: waits,
             steps: if counts { steps } else { BTreeMap::new() },
         }
@@ -427,7 +493,7 @@ impl Workspace {
         let expiries = loaded.records.iter().map(|(db, _, record)| (*db, end_of(record)));
         let set = keyspace.access_set.get_or_insert_default();
         set.loaded_expiries.clear();
-        if self.needs.has_undeclared_keys && set.all_locked {
+        if self.needs.may_find_keys() && set.all_locked {
             set.loaded_expiries.extend(expiries);
         }
         let stamp = parse_header(&self.payload).map(|header| header.memory).unwrap_or_default();

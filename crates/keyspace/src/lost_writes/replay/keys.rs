@@ -47,8 +47,9 @@ pub(super) struct Found {
     pub(super) is_changed: bool,
     /// Its value is known to differ from that at the fork.
     pub(super) differs: bool,
-    /// It is missing, and counts as changed only because the node's record of deletions is incomplete.
-    pub(super) may_be_new: bool,
+    /// It counts as changed only because the node's record is incomplete: that of deletions, or that of the
+    /// time before its region has joined. A later run compares it again.
+    pub(super) is_undecided: bool,
     /// Its preview, and why the node cannot tell whether it has changed.
     pub(super) value: String,
 }
@@ -271,6 +272,11 @@ impl CurrentKey<'_> {
         };
         let may_be_new = lacks_deletion && !is_unchanged;
         let differs = !self.has_base(expected.base) && expected.base != Base::Unknown;
+        let lacks_fork = matches!(expected.fork, Fork::Region { .. })
+            && self.versions.as_ref().is_some_and(|versions| versions.fork == 0);
+        // No node takes a key without its base for unchanged.
+        let needs_other_region =
+            lacks_fork && !is_unchanged && self.has_base(expected.base) && self.stamp.as_bytes().is_none();
 
         let mut value = self.preview;
         if self.versions.is_none() {
@@ -279,7 +285,14 @@ impl CurrentKey<'_> {
         if may_be_new {
             value.push_str(" (no deletion is on record: --create-missing assumes that there was none)");
         }
-        Found { is_changed: !is_unchanged, differs, may_be_new, value }
+        if needs_other_region {
+            value.push_str(
+                " (this node has no record of the fork: replay in a region that has stayed, on a node that \
+                 has run since then. Keep the --key-prefix of this run, and first wait until both regions \
+                 are connected with no backlog)",
+            );
+        }
+        Found { is_changed: !is_unchanged, differs, is_undecided: may_be_new || needs_other_region, value }
     }
 
     fn is_missing(&self) -> bool {

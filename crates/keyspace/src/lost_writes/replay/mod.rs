@@ -512,7 +512,7 @@ impl Planner {
                 for at in write.written_keys() {
                     if let Some(found) = state.found.get_mut(at) {
                         found.is_changed = true;
-                        found.may_be_new = false;
+                        found.is_undecided = false;
                     }
                 }
             }
@@ -522,11 +522,11 @@ impl Planner {
 
     /// Adds the commands that store the state after a batch.
     fn add_bookkeeping(&self, plan: &mut Plan, batch: &Batch<'_>, found: &BTreeMap<DbKey, Found>) {
-        // A later run may take a key that may be new for unchanged. If a write creates it meanwhile, it
-        // differs from its base.
+        // A later run may take an undecided key for unchanged. If a write changes it meanwhile, it differs
+        // from its base, or has a later version.
         for (at, key) in found {
-            debug_assert!(key.is_changed || !key.may_be_new, "a key that may be new counts as changed");
-            if key.is_changed && !key.may_be_new {
+            debug_assert!(key.is_changed || !key.is_undecided, "an undecided key counts as changed");
+            if key.is_changed && !key.is_undecided {
                 plan.before.push(self.mark_changed(at));
             }
         }

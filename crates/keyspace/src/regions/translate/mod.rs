@@ -61,6 +61,8 @@ pub(super) struct Cause<'a> {
     pub(super) is_move: bool,
     /// The flag of the cluster version that has this name.
     pub(super) evaluates_conditions: bool,
+    /// The flag of the cluster version that has this name.
+    pub(super) increments_before_ttl: bool,
     follows_merge_rules: bool,
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
@@ -139,6 +141,7 @@ impl<'a> Cause<'a> {
             is_conditional: false,
             is_move: false,
             evaluates_conditions: false,
+            increments_before_ttl: false,
             follows_merge_rules: false,
             db,
             args,
@@ -230,6 +233,15 @@ impl<'a> Cause<'a> {
             (Region::Expiry, _, Some(_)) => {
                 out.ttl(old_expiry_ms);
                 return;
+            }
+            (Region::Counter, Some(_), Some(new)) if self.increments_before_ttl => {
+                // The increment runs before the effect that changes the TTL. With the new expiry time, it
+                // would seem to be cut short by the old one.
+                let new_expiry_ms = out.expiry_ms;
+                out.expiry_ms = old_expiry_ms.unwrap_or(new_expiry_ms);
+                let is_described = out.counter(self.args, old, new);
+                out.expiry_ms = new_expiry_ms;
+                is_described
             }
             (Region::Pick, Some(old), Some(new)) => out.picked_members(&mut self.random, old, new),
             (Region::Json(write), old, Some(new)) => {

@@ -34,7 +34,7 @@ pub const UNKNOWN_INDEX: CommandError = CommandError::fixed("Unknown index name"
 type Name = (usize, Arc<[u8]>);
 
 /// The definitions and aliases of all databases. Within a database, no alias has the name of an index.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalog {
     indexes: BTreeMap<Name, Stored>,
     aliases: BTreeMap<Name, Arc<[u8]>>,
@@ -47,6 +47,14 @@ struct Stored {
     definition: Arc<Definition>,
     encoded: Arc<[u8]>,
 }
+
+impl PartialEq for Stored {
+    fn eq(&self, other: &Self) -> bool {
+        self.encoded == other.encoded
+    }
+}
+
+impl Eq for Stored {}
 
 impl Catalog {
     /// Whether there is no index.

@@ -131,7 +131,8 @@ impl Capture {
         format!("{PREFIX}{db}.{}", key.escape_ascii())
     }
 
-    fn encode(&self) -> Vec<u8> {
+    /// The value of its setting.
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let kind = match self.into {
             CaptureTarget::Stream { values } => u64::from(values),

@@ -84,7 +84,7 @@ pub enum UnblockReason {
     Timeout,
     /// CLIENT UNBLOCK ... ERROR.
     Error,
-    /// Its gateway node is shutting down, or has been unreachable for a long time.
+    /// Its gateway node is shutting down, has been unreachable for a long time, or has closed its logs.
     Shutdown,
     /// Blocked commands have exceeded their share of `maxmemory`. Only apply gives this reason.
     OutOfMemory,

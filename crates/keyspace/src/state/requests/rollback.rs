@@ -190,6 +190,7 @@ impl Keyspace {
         let writes = self.access_set.as_mut().map(|set| {
             (std::mem::take(&mut set.steps), set.captures.clone(), set.is_too_large, set.remote.position())
         });
+        let had_outdated_listings = self.access_set.as_ref().is_some_and(|set| set.has_outdated_listings());
         // The watched keys are noted before a transaction starts. Older cluster versions lose them.
         let recorder =
             self.regions().map(|regions| &regions.recorder).filter(|_| self.level().charges_commands);
@@ -206,6 +207,7 @@ impl Keyspace {
             let position;
             (set.steps, set.captures, set.is_too_large, position) = writes;
             set.remote.rewind(position);
+            set.restore_listings(had_outdated_listings);
         }
         result
     }
@@ -265,6 +267,9 @@ impl Keyspace {
         let Some(undo) = self.observers.undo.take() else { return };
         for before in undo.changes.into_iter().rev() {
             self.undo_change(before);
+        }
+        if let Some(access_set) = &mut self.access_set {
+            access_set.forget_origins();
         }
         self.scripts.end_undo(true);
         self.meta.leases.end_undo(true);

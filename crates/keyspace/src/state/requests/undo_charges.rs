@@ -118,6 +118,9 @@ impl Keyspace {
         // also makes these copies itself, on each worker thread.
         if bytes > (self.budget.limits().host_bytes / 2).min(SPECULATION_BYTES_MAX) {
             self.abort_speculation();
+            if self.write_set.is_some() {
+                return false;
+            }
         }
         self.budget.host_has_room(bytes) || is_injected(Bug::UndoLogUncharged)
     }

@@ -348,6 +348,9 @@ impl Keyspace {
         if let Some(journal) = self.journal() {
             journal.put(db, &[b"FLUSHDB"], true);
         }
+        if let Some(access_set) = &mut self.access_set {
+            access_set.record_flush(db);
+        }
         // As in Redis, tracking clients get an invalidation even if the database is empty.
         self.events.any_changed();
         self.end_all_leases(db);
@@ -411,6 +414,9 @@ impl Keyspace {
         self.save_for_swap(a, b);
         self.events.any_changed();
         self.databases.swap(a, b);
+        if let Some(access_set) = &mut self.access_set {
+            access_set.record_swap(a, b);
+        }
         // Keys of both databases may have last changed in the same entry, so a version cannot tell them
         // apart.
         self.hll_cache = HllCache::default();

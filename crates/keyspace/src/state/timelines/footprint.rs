@@ -155,6 +155,12 @@ pub struct Footprint {
 }
 
 impl Footprint {
+    /// Whether it is a write of a removed active-active region.
+    #[must_use]
+    pub fn is_void(&self) -> bool {
+        matches!(self.fork, Fork::Region { .. })
+    }
+
     /// The keys that it adds to or changes.
     pub(crate) fn written_keys(&self) -> impl Iterator<Item = &DbKey> {
         self.keys.iter().filter(|(_, key)| key.usage != Usage::Reads).map(|(at, _)| at)

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
 
+use super::copies::{Copies, name_bytes};
 use super::remote_keys::RemoteKeys;
 use super::remote_keys::listings::ListingQuery;
 use crate::state::observers::change_capture::Capture;
@@ -40,6 +41,12 @@ pub(crate) struct AccessSet {
     loaded_keys: BTreeSet<Box<[u8]>>,
     /// Shards whose keys are all loaded.
     loaded_shards: BTreeSet<usize>,
+    /// The memory of the loaded keys that the request does not name.
+    pub(crate) copies: Copies,
+    /// An earlier attempt of the job has exceeded a limit, so the job fails with this error without running.
+    pub(crate) job_failure: Option<CommandError>,
+    /// The [origins](Self::origin_of) of the databases that the run has flushed or swapped.
+    origins: BTreeMap<usize, Option<usize>>,
     /// All shards are locked.
     pub(crate) all_locked: bool,
     /// All shards answer [listing queries](super::remote_keys::listings).
@@ -76,12 +83,16 @@ struct Lookups {
     shards: BTreeSet<usize>,
     /// Keys that were looked up but are not loaded.
     missing: BTreeSet<Box<[u8]>>,
+    /// The charge for the names in `missing`.
+    missing_bytes: u64,
     /// Keys that are not loaded, and must be locked without a lookup.
     required: BTreeSet<Box<[u8]>>,
     /// Remote keys whose values the run has needed.
     whole: BTreeSet<Box<[u8]>>,
     /// A command has depended on all keys, or has changed the state that all shards share.
     has_needed_all: bool,
+    /// As `has_needed_all`, but without the commands of a dry run, whose changes are rolled back.
+    has_outdated_listings: bool,
     /// An unmet need for all keys.
     needs_all: Option<AllKeys>,
     /// The first listing that the run has lacked.
@@ -122,6 +133,8 @@ impl AccessSet {
     pub(crate) fn begin(&mut self, slot_map: Arc<SlotMap>, numbers: BTreeMap<(u64, u64), usize>) {
         (self.slot_map, self.once_shards, self.all_locked) = (slot_map, numbers, false);
         self.offers_listings = false;
+        self.copies = Copies::default();
+        self.job_failure = None;
         self.captures.clear();
         self.loaded_keys.clear();
         self.loaded_shards.clear();
@@ -138,6 +151,7 @@ impl AccessSet {
     /// Clears the lookups and writes of the previous run. Loaded keys stay.
     pub(crate) fn begin_run(&mut self) {
         *self.lookups() = Lookups::default();
+        self.forget_origins();
         self.running.clear();
         self.guessed.clear();
         self.named_remote.clear();
@@ -181,18 +195,26 @@ impl AccessSet {
     pub(crate) fn record_key(&self, key: &[u8]) {
         let mut looks = self.lookups();
         looks.shards.insert(self.slot_map.shard_of(key));
-        if !self.is_loaded(key) {
-            looks.missing.insert(key.into());
+
+        // Once the names alone exceed the limit, the next run is refused without the further ones.
+        let is_wanted = !self.is_loaded(key) && self.copies.has_room(looks.missing_bytes);
+        if is_wanted && looks.missing.insert(key.into()) {
+            looks.missing_bytes += name_bytes(key);
         }
     }
 
     /// Records that a command depends on all keys.
     pub(crate) fn require_all(&self, need: AllKeys) {
-        let has_all =
-            self.loaded_shards.len() == self.slot_map.count() || need == AllKeys::Locked && self.all_locked;
         let looks = &mut *self.lookups();
+        // After a guess, the run may take another path than the real one. That must not cost a copy.
+        let has_guessed = !looks.missing.is_empty() || looks.needs_all.is_some();
+        let need = if has_guessed { AllKeys::Locked } else { need };
+
+        let has_all =
+            self.loaded_shards.len() == self.slot_map.count() || (need == AllKeys::Locked && self.all_locked);
         looks.needs_all = looks.needs_all.max((!has_all).then_some(need));
         looks.has_needed_all = true;
+        looks.has_outdated_listings = true;
     }
 
     /// Whether the run has lacked something, and continues only to find out what else it needs.
@@ -222,12 +244,36 @@ impl AccessSet {
     pub(crate) fn take_missing(&self) -> (BTreeSet<Box<[u8]>>, Option<AllKeys>) {
         let looks = &mut *self.lookups();
         looks.missing.append(&mut looks.required);
+        looks.missing_bytes = 0;
         (std::mem::take(&mut looks.missing), std::mem::take(&mut looks.needs_all))
     }
 
     /// Takes the keys of [`Self::require`] that are not loaded.
     pub(crate) fn take_required(&self) -> BTreeSet<Box<[u8]>> {
         std::mem::take(&mut self.lookups().required)
+    }
+}
+
+/// The flushes and swaps of a run.
+impl AccessSet {
+    /// The database of the shards whose keys belong into this one of the workspace. `None` after a flush: the
+    /// workspace then has all keys of the database.
+    pub(crate) fn origin_of(&self, db: usize) -> Option<usize> {
+        self.origins.get(&db).copied().unwrap_or(Some(db))
+    }
+
+    pub(crate) fn record_flush(&mut self, db: usize) {
+        self.origins.insert(db, None);
+    }
+
+    pub(crate) fn record_swap(&mut self, a: usize, b: usize) {
+        let swapped = [(a, self.origin_of(b)), (b, self.origin_of(a))];
+        self.origins.extend(swapped);
+    }
+
+    /// Called at a rollback. Forgetting too much is safe: the run then asks for keys that it does not need.
+    pub(crate) fn forget_origins(&mut self) {
+        self.origins.clear();
     }
 }
 
@@ -315,7 +361,16 @@ impl AccessSet {
     /// Whether KEYS, SCAN and DBSIZE use listings. A listing does not show what an earlier command has done
     /// to a whole database.
     pub(crate) fn uses_listings(&self) -> bool {
-        self.offers_listings && self.loaded_shards.is_empty() && !self.lookups().has_needed_all
+        self.offers_listings && self.loaded_shards.is_empty() && !self.has_outdated_listings()
+    }
+
+    pub(crate) fn has_outdated_listings(&self) -> bool {
+        self.lookups().has_outdated_listings
+    }
+
+    /// Called after a dry run, with the result of [`Self::has_outdated_listings`] from before it.
+    pub(crate) fn restore_listings(&mut self, were_outdated: bool) {
+        self.lookups().has_outdated_listings = were_outdated;
     }
 
     /// Whether the workspace knows the current state of a key by itself.

@@ -354,6 +354,11 @@ impl History {
         let fresh = std::iter::successors(Some(self.next_generation), |n| Some(n.wrapping_add(1)));
         self.generations = self.generations.iter().copied().chain(fresh).take(databases).collect();
         self.next_generation = self.next_generation.wrapping_add(databases as u32);
+        self.forbid_earlier_moments();
+    }
+
+    /// Makes the current entry the earliest moment that can be read.
+    pub(crate) fn forbid_earlier_moments(&mut self) {
         self.complete_from_ms = self.segment.log_ms;
     }
 

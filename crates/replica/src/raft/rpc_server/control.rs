@@ -232,6 +232,10 @@ impl RpcServer {
                 self.note_shipped(&shipped);
                 Response::Done(String::new())
             }
+            Request::Shipper(id, report) => {
+                self.shipping.note_report(id, report);
+                Response::Done(String::new())
+            }
 
             // The status of this node.
             Request::Probe => Response::Probe(self.probe()),

@@ -331,6 +331,7 @@ fn describe_steps<'a>(parts: impl Iterator<Item = &'a [u8]>) -> (Option<u64>, St
     for step in parts.flat_map(|mut steps| std::iter::from_fn(move || take_step(&mut steps).ok().flatten())) {
         match step.args[..] {
             [b"\0by", number] => user = parse_i64(number).and_then(|number| u64::try_from(number).ok()),
+            [b"\0grace", _] => {}
             [name, ..] if !names.contains(&name) => {
                 names.push(name);
                 first.get_or_insert_with(|| text(&step.args));

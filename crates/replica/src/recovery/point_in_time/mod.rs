@@ -186,7 +186,9 @@ pub fn state_at_with_notes(
 ) -> io::Result<Keyspace> {
     let mut shards = replay_source(env, from, moment, None)?;
     shards.remarks.drain(..).for_each(note);
-    shards.merge()
+    let state = shards.merge()?;
+    check_not_joining(&state)?;
+    Ok(state)
 }
 
 /// Rebuilds the state at `moment` with one log in memory at a time, and passes remarks for the operator to
@@ -201,7 +203,24 @@ pub fn state_by_log(
 ) -> io::Result<Keyspace> {
     let mut shards = replay_source(env, from, moment, Some((moment, new_file)))?;
     shards.remarks.drain(..).for_each(note);
-    shards.merge_with(moment, take_keys)
+
+    // The check comes first, because `take_keys` may drop the region state.
+    shards.merge_with(moment, &mut |log| {
+        check_not_joining(log)?;
+        take_keys(log)
+    })
+}
+
+/// Refuses the partial copy of a joining region. The log is archived during a JOIN too.
+fn check_not_joining(state: &Keyspace) -> io::Result<()> {
+    if state.check_not_joining().is_ok() {
+        return Ok(());
+    }
+    refused(
+        "this state has only a part of the keys, because QUORATE REGION JOIN had not finished: use a state \
+         from before or after the JOIN, or one of another region"
+            .to_owned(),
+    )
 }
 
 /// Replays the shards of a source up to `moment`. Fails if the result may have only part of a transaction.

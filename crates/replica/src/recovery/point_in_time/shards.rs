@@ -40,6 +40,8 @@ pub(crate) struct ClusterReplay {
     unreadable_new: BTreeMap<usize, io::Error>,
     /// What the operator must know of the result.
     pub(super) remarks: Vec<Remark>,
+    /// The shards that have stopped before the target. Each has an omission in `remarks`.
+    pub(super) omitted: BTreeSet<usize>,
     /// Shards without a copy. Their replays are empty, and no entry waits for them (R200).
     pub(super) lost: BTreeSet<u64>,
     /// If the replays are outlines: how to start the real ones.
@@ -78,7 +80,14 @@ impl ClusterReplay {
         let unreadable_new =
             (base_count..count).filter_map(|shard| Some((shard, replays[shard].peek(0).err()?))).collect();
         let reopen = outlining.map(|_| open);
-        Ok(Self { replays, unreadable_new, remarks: Vec::new(), lost: BTreeSet::new(), reopen })
+        Ok(Self {
+            replays,
+            unreadable_new,
+            remarks: Vec::new(),
+            omitted: BTreeSet::new(),
+            lost: BTreeSet::new(),
+            reopen,
+        })
     }
 
     /// Starts with the oldest states in the data directory of a stopped node.

@@ -211,6 +211,7 @@ impl ClusterReplay {
                 is_incomplete.then_some("it is part of a transaction that another shard has not reached")
             };
             if let Some(why) = why {
+                self.omitted.insert(shard);
                 self.remarks.push(Remark::Omission(format!(
                     "shard {shard} is restored without its entry {} of {} and all later ones: {why}",
                     entry.index,

@@ -96,6 +96,29 @@ fn examine(path: &Path) -> anyhow::Result<Candidate> {
     Ok(candidate)
 }
 
+/// Fails unless the files are known to be from one fork. The most complete file must be the last.
+fn check_one_fork<'a>(files: impl Iterator<Item = &'a Candidate>) -> anyhow::Result<()> {
+    let by_fork = BTreeMap::from_iter(files.map(|file| (file.fork, file)));
+    if by_fork.len() <= 1 {
+        return Ok(());
+    }
+
+    let names = Vec::from_iter(by_fork.values().map(|file| file.path.display().to_string())).join(", ");
+    let has_new = by_fork.values().any(|file| file.end.is_some());
+    let has_old = by_fork.values().any(|file| file.end.is_none() && file.writes > 0);
+    if has_new && has_old {
+        bail!(
+            "the files are from different releases, so the replay cannot tell whether they have the same \
+             writes. Compare them with --list. Replay only one file of each fork, because a second one \
+             applies their common writes twice. The most complete files: {names}"
+        );
+    }
+    bail!(
+        "the files begin with different writes, so they may be from different forks. The most complete one \
+         of each: {names}"
+    )
+}
+
 /// Returns the file to replay, and prints what becomes of each.
 pub(super) fn most_complete(paths: &[PathBuf]) -> anyhow::Result<Choice> {
     let mut files = paths.iter().map(|path| files_at(path)).collect::<anyhow::Result<Vec<_>>>()?.concat();
@@ -121,15 +144,7 @@ pub(super) fn most_complete(paths: &[PathBuf]) -> anyhow::Result<Choice> {
     let best = candidates.last().expect("there are files");
 
     // An incomplete file may lack the start of its fork, so it proves no other one.
-    let comparable = candidates.iter().filter(|file| file.is_complete == best.is_complete);
-    let by_fork = BTreeMap::from_iter(comparable.map(|file| (file.fork, file.path.display().to_string())));
-    if by_fork.len() > 1 {
-        let names = Vec::from_iter(by_fork.into_values()).join(", ");
-        bail!(
-            "the files begin with different writes, so they may be from different forks. The most complete \
-             one of each: {names}"
-        );
-    }
+    check_one_fork(candidates.iter().filter(|file| file.is_complete == best.is_complete))?;
 
     let mut others = Vec::new();
     for file in candidates.iter().rev() {
@@ -144,4 +159,18 @@ pub(super) fn most_complete(paths: &[PathBuf]) -> anyhow::Result<Choice> {
         writeln!(io::stdout(), "{}: {} writes, {outcome}", file.path.display(), file.writes)?;
     }
     Ok(Choice { file: best.path.clone(), others })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_two_releases_are_not_called_two_forks() {
+        let file = |fork, end| Candidate { fork, end, writes: 1, ..Candidate::default() };
+        let refusal = |files: [Candidate; 2]| check_one_fork(files.iter()).unwrap_err().to_string();
+
+        assert!(refusal([file(1, None), file(2, Some((1, 1)))]).contains("only one file of each fork"));
+        assert!(refusal([file(1, None), file(2, None)]).contains("different forks"));
+    }
 }

@@ -9,11 +9,14 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use quorate_keyspace::lost_writes::replay::Connection;
 use quorate_keyspace::lost_writes::{PROGRESS_KEY, Span};
+use quorate_resp::Value;
 
 use super::file::{Line, Write, Writes};
 
 /// The most queues and streams that a message names.
 const SHOWN_KEYS: usize = 20;
+/// The COUNT of the SCAN for the records of earlier replays.
+const SCAN_COUNT: &[u8] = b"10000";
 
 /// The hash with the span of each replayed file, by its checksum. Eviction spares it like the progress key.
 pub(super) fn history_key(prefix: &str) -> String {
@@ -28,6 +31,8 @@ pub(super) struct Summary {
     lost_replays: Vec<Span>,
     /// The queues and streams in which a write acknowledges work together with its effects.
     acknowledged: BTreeSet<String>,
+    /// The file is that of a removed active-active region.
+    is_void: bool,
 }
 
 /// The span that a command records, if it is the bookkeeping of a replay.
@@ -37,10 +42,42 @@ fn recorded_span(line: &Line) -> Option<Span> {
     Span::parse(str::from_utf8(span).ok().filter(|_| is_record)?)
 }
 
+/// Sends one command of the search for earlier replays, and returns the elements of its reply.
+fn read_array(cluster: &mut dyn Connection, words: &[&[u8]]) -> anyhow::Result<Vec<Value>> {
+    let line = Line::from_iter(words.iter().map(|word| word.to_vec()));
+    let reply = cluster.send(vec![line])?.pop().context("the node has not answered")?;
+    if let Some(why) = reply.as_error() {
+        bail!("cannot look for a replay with another --key-prefix: {why}");
+    }
+    Ok(reply.as_array().unwrap_or_default().to_vec())
+}
+
+/// The `--key-prefix` of each replay that has left a record.
+fn recorded_prefixes(cluster: &mut dyn Connection) -> anyhow::Result<BTreeSet<Vec<u8>>> {
+    let suffix = history_key("");
+    let pattern = history_key("*");
+    let mut prefixes = BTreeSet::new();
+    let mut cursor = b"0".to_vec();
+    loop {
+        let scan: [&[u8]; 6] = [b"SCAN", &cursor, b"MATCH", pattern.as_bytes(), b"COUNT", SCAN_COUNT];
+        let page = read_array(cluster, &scan)?;
+        let [next, keys] = &page[..] else { bail!("the reply to SCAN is not valid") };
+
+        let keys = keys.as_array().unwrap_or_default().iter().filter_map(Value::as_bytes);
+        prefixes.extend(keys.filter_map(|key| key.strip_suffix(suffix.as_bytes())).map(<[u8]>::to_vec));
+
+        cursor = next.as_bytes().context("the reply to SCAN has no cursor")?.to_vec();
+        if cursor == b"0" {
+            return Ok(prefixes);
+        }
+    }
+}
+
 impl Summary {
     /// Notes the next write of the file.
     pub(super) fn add(&mut self, write: &Write, is_skipped: bool) {
         self.span.extend(&write.footprint.span);
+        self.is_void |= write.footprint.is_void();
         self.lost_replays.extend(write.commands.iter().filter_map(recorded_span));
 
         if !is_skipped {
@@ -63,6 +100,34 @@ impl Summary {
              consumers of these keys until no write is withheld, and add --workers-stopped: {}",
             names.join(", ")
         )
+    }
+
+    /// Fails if a replay with another prefix has covered void writes of the file. This run would not see its
+    /// progress. Other files need no prefix, so they are spared the scan of all keys.
+    pub(super) fn check_no_other_prefix(
+        &self,
+        cluster: &mut dyn Connection,
+        prefix: &str,
+    ) -> anyhow::Result<()> {
+        if !self.is_void {
+            return Ok(());
+        }
+
+        let mut others = recorded_prefixes(cluster)?;
+        others.remove(prefix.as_bytes());
+        for other in others {
+            let key = [&other[..], history_key("").as_bytes()].concat();
+            let records = read_array(cluster, &[b"HVALS", &key])?;
+            let mut spans = records.iter().filter_map(|record| Span::parse(record.as_str()?));
+            if spans.any(|span| span.overlaps(&self.span)) {
+                bail!(
+                    "nothing was applied: an earlier run with --key-prefix '{}' has covered writes of this \
+                     file. Use that prefix, or they would be applied twice",
+                    other.escape_ascii()
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Fails if the cluster may have a write of the file already.

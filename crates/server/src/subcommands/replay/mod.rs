@@ -80,7 +80,7 @@ pub(crate) struct Replay {
     #[arg(long)]
     allow_overlap: bool,
 
-    /// Prepend this to the names of the keys that record the progress
+    /// Prepend this to the names of the keys that record the progress. Use the same one in every run
     #[arg(long, value_name = "PREFIX", default_value = "")]
     key_prefix: String,
 
@@ -141,6 +141,7 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
         Target::open(link, planner, &command.key_prefix, total, &writes.digest(), &summary.span)?;
     let earlier = target.progress();
     if earlier.done == 0 && !command.allow_overlap {
+        summary.check_no_other_prefix(target.link(), &command.key_prefix)?;
         summary.check_no_overlap(target.link(), &command.key_prefix, &file)?;
     }
     let has_writes_left = earlier.done < total || target.planner.withheld_count() > 0;
@@ -152,6 +153,7 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
         writeln!(io::stdout(), "an earlier run has stopped after write {} of {total}", earlier.done)?;
     }
     apply_rest(&file, &command.skip, &mut target)
+        .map_err(advise_on_regions)
         .context("the replay has stopped, and continues if you run it again")?;
 
     let withheld = target.planner.withheld_count() as u64;
@@ -168,6 +170,20 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
         writeln!(io::stdout(), "keep {}: it may have writes that were not replayed", other.display())?;
     }
     Ok(if open == 0 && others.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Adds advice if the keys of the file and the replay's own keys have different writers.
+fn advise_on_regions(error: anyhow::Error) -> anyhow::Error {
+    let text = format!("{error:#}");
+    if !text.contains("CROSSREGION") {
+        return error;
+    }
+    anyhow::anyhow!(
+        "{text}. The region of --addr must write all keys of the file, and those of --key-prefix. Use \
+         QUORATE REGION WRITERS to give them to a region that has been a member since the fork. Keep the \
+         --key-prefix of any earlier run, and move the replay to another region only when both are \
+         connected with no backlog. Otherwise it can apply additions twice"
+    )
 }
 
 /// Refuses a file that needs a higher cluster version than `version`. No later run repeats a failed write.

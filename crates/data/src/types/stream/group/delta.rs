@@ -67,6 +67,41 @@ impl Stream {
 }
 
 impl Group {
+    /// The IDs whose pending state differs from that in `old`, ascending. If this group is a changed clone of
+    /// `old`, the cost follows the size of the change.
+    #[must_use]
+    pub fn changed_pending(&self, old: &Self) -> Vec<StreamId> {
+        let facts = |pending: &Pending| (pending.owner.clone(), pending.delivered_ms, pending.deliveries);
+        let mut ids = Vec::new();
+        old.pending.diff(
+            &self.pending,
+            |a, b| a.id.cmp(&b.id),
+            |old, new| {
+                if old.map(facts) != new.map(facts) {
+                    ids.extend(old.or(new).map(|pending| pending.id));
+                }
+            },
+        );
+        ids
+    }
+
+    /// The names of the consumers that `other` lacks, in order. The cost is that of
+    /// [`Self::changed_pending`].
+    #[must_use]
+    pub fn consumers_not_in<'a>(&'a self, other: &'a Self) -> Vec<&'a [u8]> {
+        let mut names = Vec::new();
+        self.consumers.diff(
+            &other.consumers,
+            |a, b| a.name.cmp(&b.name),
+            |own, others| {
+                if let (Some(own), None) = (own, others) {
+                    names.push(own.name());
+                }
+            },
+        );
+        names
+    }
+
     fn put_delta(&self, old: Option<&Self>, out: &mut Vec<u8>) {
         let (empty, mut changes) = (Self::new(&self.name, StreamId::MIN, None), Vec::new());
         let before = old.unwrap_or(&empty);

@@ -179,6 +179,7 @@ impl Keyspace {
             1 if matches!(done.command.effects.split, Split::AlwaysValues) => self.put_values(done),
             1 => touched.iter().for_each(|shard| {
                 self.put_caller(*shard, done);
+                self.put_grace(*shard, done);
                 self.put_line(*shard, done, done.args);
             }),
             _ => {
@@ -198,6 +199,15 @@ impl Keyspace {
         {
             let caller = self.caller.to_string();
             self.put_line(shard, done, &[b"\0by", caller.as_bytes()]);
+        }
+    }
+
+    /// Emits `\0grace` before a claim, because the job that QPOP takes depends on the grace period. That of
+    /// the shard may differ from that of the workspace, and grows with a new leader even under a lock.
+    fn put_grace(&mut self, shard: usize, done: &ExecutedCommand<'_>) {
+        if done.command.has(Props::ISSUES_TOKEN) && self.level().pins_grace_period {
+            let grace_ms = self.meta.grace_ms.to_string();
+            self.put_line(shard, done, &[b"\0grace", grace_ms.as_bytes()]);
         }
     }
 

@@ -45,9 +45,13 @@ fn complete_all<'a>(
     let changes = ctx.get_queue(key)?.is_some_and(|queue| {
         jobs.iter().any(|(token, _)| queue.is_valid_token(*token) || queue.reserves_for(*token))
     });
+    let checks_deadlines = ctx.keyspace.level().checks_job_deadlines;
     let mut completed = vec![false; jobs.len()];
     if changes && let Some(queue) = ctx.modify_queue(key)? {
         for (is_completed, (token, result)) in completed.iter_mut().zip(jobs) {
+            if checks_deadlines {
+                queue.fail_late_claim(token, now_ms);
+            }
             // As with QACK, the worker of a revoked claim has now finished.
             queue.end_reservation(token);
             *is_completed = match result {

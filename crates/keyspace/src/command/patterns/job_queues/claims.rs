@@ -1,7 +1,7 @@
 //! QPOP and QSTART: a worker claims jobs, and starts them.
 
 use quorate_data::error::CommandError;
-use quorate_data::types::queue::{Claim, ClaimRequest, Job, State};
+use quorate_data::types::queue::{Claim, ClaimRequest, Job, Queue, State};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{COUNT_MAX, Outcome, is, number};
@@ -48,6 +48,7 @@ pub(crate) fn qpop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     }
 
     let (now, obeys_pause) = (ctx.keyspace.queue_time(), ctx.keyspace.level().pauses_repeated_claims);
+    let has_failed_jobs = request.map_or(Ok(false), |request| fail_late_claims(ctx, key, request))?;
     if let Some(request) = request
         && ctx
             .get_queue(key)?
@@ -77,14 +78,18 @@ pub(crate) fn qpop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             args: None,
             claim: None,
         });
-        let may_wait = ctx.may_block();
+        // Nothing would wake the client for the jobs behind the late ones, so it must ask again.
+        let has_backlog = available > 0
+            && ctx.keyspace.level().checks_job_deadlines
+            && ctx.get_queue(key)?.is_some_and(|queue| queue.has_late_backlog(group, now));
+        let may_wait = ctx.may_block() && !has_backlog;
         let Some(wait) = wait.filter(|_| may_wait) else {
             reply.null_array();
             return Ok(());
         };
         let outcome = ctx.block(wait);
         // Some jobs may have been dead-lettered, and an error would claim that nothing changed.
-        if available > 0 && outcome.is_err() {
+        if (available > 0 || has_failed_jobs) && outcome.is_err() {
             reply.null_array();
             return Ok(());
         }
@@ -93,6 +98,22 @@ pub(crate) fn qpop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     ctx.notify(NotifyFlags::GENERIC, "qpop", key);
     reply_claims(&taken, reply);
     Ok(())
+}
+
+/// Fails the late jobs of a request, so that it does not get them again. Returns whether there were any.
+/// Their names stay reserved: this may be a delayed copy of a request whose worker has the jobs.
+fn fail_late_claims(ctx: &mut WriteCtx<'_>, key: &[u8], request: ClaimRequest) -> Result<bool, CommandError> {
+    if !ctx.keyspace.level().checks_job_deadlines {
+        return Ok(false);
+    }
+    let now_ms = ctx.time_ms();
+    let late = ctx.get_queue(key)?.map(|queue| queue.late_jobs_of(request, now_ms)).unwrap_or_default();
+    if !late.is_empty()
+        && let Some(queue) = ctx.modify_queue(key)?
+    {
+        late.iter().for_each(|number| queue.fail_late_job(*number, now_ms));
+    }
+    Ok(!late.is_empty())
 }
 
 fn reply_claims(claims: &[Claim], reply: &mut Reply<'_>) {
@@ -122,12 +143,20 @@ pub(crate) fn qstart(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         return Err(TOO_MANY);
     }
     let tokens = tokens.iter().map(|token| number(token, i64::MAX as u64)).collect::<Result<Vec<_>, _>>()?;
+
+    let now_ms = ctx.time_ms();
+    let checks_deadlines = ctx.keyspace.level().checks_job_deadlines;
+    let may_start = |queue: &Queue, token: u64| {
+        queue.is_valid_token(token) && !(checks_deadlines && queue.is_late_claim(token, now_ms))
+    };
     let changes =
-        ctx.get_queue(key)?.is_some_and(|queue| tokens.iter().any(|token| queue.is_valid_token(*token)));
+        ctx.get_queue(key)?.is_some_and(|queue| tokens.iter().any(|token| may_start(queue, *token)));
     let mut queue = if changes { ctx.modify_queue(key)? } else { None };
     reply.array(tokens.len());
     for token in tokens {
-        reply.int(queue.as_mut().is_some_and(|queue| queue.start(token, until_ms)).into());
+        let is_started =
+            queue.as_mut().is_some_and(|queue| may_start(queue, token) && queue.start(token, until_ms));
+        reply.int(is_started.into());
     }
     Ok(())
 }

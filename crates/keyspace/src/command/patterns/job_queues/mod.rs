@@ -100,6 +100,17 @@ impl Keyspace {
         let grace_ms = if is_injected(Bug::JobNotRedelivered) { u64::MAX } else { self.meta.grace_ms };
         QueueTime { ms: self.time_ms(), grace_ms }
     }
+
+    /// Whether a job must not start, because its deadline has passed.
+    pub(crate) fn is_job_late(&self, job: &Job) -> bool {
+        self.level().checks_job_deadlines && job.is_late(self.time_ms())
+    }
+
+    /// Whether `token` holds a claim on a job of `queue` that is still in time.
+    pub(crate) fn holds_job(&self, queue: &Queue, token: u64) -> bool {
+        let is_late = self.level().checks_job_deadlines && queue.is_late_claim(token, self.time_ms());
+        queue.is_valid_token(token) && !is_late
+    }
 }
 
 /// The queue at a key. Creates it if the key is missing.
@@ -205,10 +216,44 @@ pub(crate) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if job.task.caller.is_some() {
         ctx.keyspace.check_new_job(&job.task.text)?;
     }
+
+    let has_failed_jobs = fail_late_duplicates(ctx, key, &job)?;
+    let mut outcome = Ok(());
     if !after.is_empty() {
-        dependencies::resolve(ctx.get_queue(key)?, &mut job, how.replace, &after, level)?;
+        outcome = dependencies::resolve(ctx.get_queue(key)?, &mut job, how.replace, &after, level);
     }
-    add(ctx, key, job, how, reply)
+    match outcome.and_then(|()| add(ctx, key, job, how, reply)) {
+        // A returned error would claim that nothing changed.
+        Err(error) if has_failed_jobs => {
+            reply.error(&error);
+            Ok(())
+        }
+        outcome => outcome,
+    }
+}
+
+/// Fails the jobs that would make `job` redundant, but will never run because they are late. Returns whether
+/// there were any. A recurring job stays: it runs again.
+fn fail_late_duplicates(ctx: &mut WriteCtx<'_>, key: &[u8], job: &Job) -> Result<bool, CommandError> {
+    let now_ms = ctx.time_ms();
+    let late_duplicate = |queue: &Queue| {
+        let old = queue.duplicate_of(job)?;
+        (old.schedule.is_empty() && old.is_late(now_ms)).then_some(old.number)
+    };
+    if !ctx.keyspace.level().checks_job_deadlines || ctx.get_queue(key)?.and_then(late_duplicate).is_none() {
+        return Ok(false);
+    }
+
+    // The step of a cross-shard transaction skips this limit, so a command that it refuses must change
+    // nothing and get no step.
+    if job.owner().is_some_and(|owner| ctx.keyspace.is_at_job_limit(owner, key)) {
+        return Err(TOO_MANY_CALLS);
+    }
+    let queue = ctx.modify_queue(key)?.ok_or(NO_QUEUE)?;
+    while let Some(number) = late_duplicate(queue) {
+        queue.fail_late_job(number, now_ms);
+    }
+    Ok(true)
 }
 
 /// Handles TASK, TRIES and BACKOFF of QADD.
@@ -296,15 +341,24 @@ pub(crate) fn qack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-/// Handles QACK or RELEASE from a worker whose job was dead-lettered while it ran. The reply is NOCLAIM, but
-/// the worker has now finished, so the next job of that name may start. Returns false for any other token.
+/// Handles QACK or RELEASE from a worker whose job was dead-lettered or became late while it ran. The reply
+/// is NOCLAIM, but the worker has now finished, so the next job of that name may start. Returns false for any
+/// other token.
 pub(crate) fn end_reservation(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> bool {
     let key = ctx.arg(1);
     let token = parse_i64(ctx.arg(2)).and_then(|token| u64::try_from(token).ok());
-    let is_reserved =
-        |token: &u64| matches!(ctx.peek(key), Some(Value::Queue(queue)) if queue.reserves_for(*token));
-    let Some(token) = token.filter(is_reserved) else { return false };
+    let Some(token) = token else { return false };
+    let Some(Value::Queue(queue)) = ctx.peek(key) else { return false };
+    let now_ms = ctx.time_ms();
+    let is_late = ctx.keyspace.level().checks_job_deadlines && queue.is_late_claim(token, now_ms);
+    if !is_late && !queue.reserves_for(token) {
+        return false;
+    }
+
     if let Some(Value::Queue(queue)) = ctx.modify(key) {
+        if is_late {
+            queue.fail_late_claim(token, now_ms);
+        }
         queue.end_reservation(token);
     }
     reply.error(&NO_CLAIM);
@@ -323,7 +377,7 @@ pub(crate) fn check_move(ctx: &WriteCtx<'_>, key: &[u8]) -> Outcome {
 fn valid_token(ctx: &WriteCtx<'_>, key: &[u8], token: &[u8]) -> Result<Option<u64>, CommandError> {
     let token = parse_i64(token).and_then(|token| u64::try_from(token).ok());
     let queue = ctx.get_queue(key)?;
-    Ok(token.filter(|token| queue.is_some_and(|queue| queue.is_valid_token(*token))))
+    Ok(token.filter(|token| queue.is_some_and(|queue| ctx.keyspace.holds_job(queue, *token))))
 }
 
 /// EXTEND for a job. Returns false if the key is not a queue.

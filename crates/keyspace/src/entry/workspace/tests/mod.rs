@@ -1,8 +1,10 @@
 //! Differential test: several shards with a workspace behave like a single keyspace. `several` generates the
-//! commands, `rewritten` checks the writes for each shard, and `remote` leaves values in their shards.
+//! commands, `rewritten` checks the writes for each shard, `remote` leaves values in their shards, and
+//! `locked` locks all shards.
 
 #[path = "../../../../tests/families/lines.rs"]
 mod lines;
+mod locked;
 mod remote;
 mod rewritten;
 mod several;
@@ -83,6 +85,8 @@ struct Both {
     rounds: usize,
     /// If set, shards other than 0 are on other nodes.
     network: Option<remote::Network>,
+    /// If set, all shards are locked from the start.
+    locked: Option<locked::Locked>,
 }
 
 impl Both {
@@ -94,7 +98,16 @@ impl Both {
         };
         let shards = (0..SHARDS).map(|_| keyspace()).collect();
         let (time_ms, workspace) = (1_700_000_000_000, Workspace::new());
-        let mut both = Self { one: [keyspace()], shards, workspace, time_ms, seed, rounds: 0, network: None };
+        let mut both = Self {
+            one: [keyspace()],
+            shards,
+            workspace,
+            time_ms,
+            seed,
+            rounds: 0,
+            network: None,
+            locked: None,
+        };
         let secret = [seed as u8; 16];
         let events = b"config.notify-keyspace-events";
         let begin: Args<'_> = [&b"\0bootstrap"[..], &secret, &[7; 16], events, b"KEAn"].into_iter().collect();
@@ -144,6 +157,9 @@ impl Both {
     fn run_on_workspace(&mut self, element: &Element<'_>, header: &Header, client: &mut Client) -> RunResult {
         if self.network.is_some() {
             return self.run_with_remote_keys(element, header, client);
+        }
+        if self.locked.is_some() {
+            return self.run_with_discovery(element, header, client);
         }
         self.workspace.begin(crate::SlotMap::even(SHARDS).into(), std::slice::from_ref(element));
         for round in 0..100 {
@@ -210,6 +226,10 @@ fn apply_writes(keyspace: &mut Keyspace, mut steps: &[u8]) {
         let (db, args) = (step.db, &step.args[..]);
         if let [b"\0by", user] = args {
             keyspace.caller = text(user).parse().expect("a number");
+            continue;
+        }
+        // All keyspaces of a differential test have the same grace period.
+        if let [b"\0grace", _] = args {
             continue;
         }
         let command = resolve_logged(args, keyspace.level()).expect("the command ran in the workspace");

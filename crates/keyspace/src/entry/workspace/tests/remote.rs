@@ -125,7 +125,7 @@ impl Both {
 
     /// Runs commands as a transaction if there are several. `{n}` is a hash tag of shard `n`, and `_` a space
     /// within a word.
-    fn run_text(&mut self, text: &str) -> String {
+    pub(super) fn run_text(&mut self, text: &str) -> String {
         let tag =
             |number| (0..).map(|n| format!("{{t{n}}}")).find(|tag| shard(tag.as_bytes(), SHARDS) == number);
         let text = (0..SHARDS)
@@ -269,7 +269,7 @@ fn a_locked_shard_lists_no_key_whose_members_have_all_expired() {
 fn scan_and_keys_in_a_script_move_only_the_names_that_they_look_at() {
     let mut both = Both::with_network(1, 16 << 10);
     both.run_text("EVAL for_i=1,3000_do_redis.call('SET','key:'..i,i,'PX',i%500==0_and_1_or_1e6)_end 0");
-    for request in ["SCAN 0 COUNT 20", "KEYS key:12?", "DBSIZE"] {
+    for request in ["SCAN 0 COUNT 20", "KEYS key:12?", "DBSIZE", "DBSIZE; SWAPDB 0 1; SWAPDB 0 1"] {
         both.network().bytes = 0;
         both.run_text(&format!("SET key:120 new; DEL key:121; SET key:12x new; {request}"));
         assert!(both.network().bytes < 10_000, "{request}: {} bytes", both.network().bytes);

@@ -1,9 +1,10 @@
 //! How each kind of command is rewritten into writes for each shard. The keys `f`, `g` and `h` are in three
 //! different shards.
 
-use super::{Both, command, text};
+use super::{Both, Client, command, text};
 use crate::command::internal::participant::take_step;
 use crate::shard;
+use crate::state::patterns::cache_leases::CacheLease;
 
 /// A key of each shard.
 const KEYS: [&[u8]; 3] = [b"f", b"g", b"h"];
@@ -118,4 +119,57 @@ fn leases_end_though_nothing_changes() {
         steps(&["SET g v", "GETLEASE g 5000 STALE 9", "GETLEASE h 5000", "MSETNX h 1 g 2"]),
         ["2: DEL h"]
     );
+}
+
+#[test]
+fn a_pop_commits_the_job_of_its_reply_under_any_grace_period() {
+    // The shard with the longer period, whether it starts before the run, and the job that is claimed.
+    for (longer, is_before_run, number) in [(0, true, 2), (1, false, 1)] {
+        let mut both = Both::new(1);
+        for text in ["QADD g expired", "QPOP g 1", "QADD g fresh DELAY 100"] {
+            both.run(&command(0, &line(text)));
+        }
+        both.time_ms += 1000;
+        let (header, mut client) = (both.header(), Client::default());
+        let grace_ms = header.time_ms + 5000;
+
+        if is_before_run {
+            both.shards[longer].meta.grace_ms = grace_ms;
+        }
+        let ran = both.run_on_workspace(&command(0, &line("QPOP g 60000")), &header, &mut client);
+        both.shards[longer].meta.grace_ms = grace_ms;
+
+        let shard = &mut both.shards[1];
+        let own_grace_ms = shard.meta.grace_ms;
+        shard.begin_command();
+        shard.execute_steps(crate::TxnId::default(), header.time_ms, &ran.steps[&1]);
+        shard.end_command();
+        assert_eq!(shard.meta.grace_ms, own_grace_ms);
+
+        let reply = text(&client.reply);
+        let token = reply.split(':').nth(1).and_then(|rest| rest.split('\\').next()?.parse().ok());
+        let queue = shard.queue(0, b"g").expect("it has two jobs");
+        let job = queue.job_with_token(token.expect("a job was claimed")).expect("the token is valid");
+        assert!(reply.contains(&text(&job.task.text)), "{reply}");
+        assert_eq!(job.number, number);
+    }
+}
+
+#[test]
+fn a_committed_lease_is_granted_beyond_the_limit_of_its_shard() {
+    let mut both = Both::new(1);
+    let (header, mut client) = (both.header(), Client::default());
+    let ran = both.run_on_workspace(&command(0, &line("GETLEASE g 60000")), &header, &mut client);
+
+    let shard = &mut both.shards[1];
+    let other = CacheLease { token: 1, until_ms: u64::MAX, owner: None };
+    for number in 0..100_000_u32 {
+        shard.meta.leases.put(0, &number.to_be_bytes(), other);
+    }
+    assert!(shard.meta.leases.is_full_for(None, b"g", None));
+
+    shard.begin_command();
+    shard.execute_steps(crate::TxnId::default(), header.time_ms, &ran.steps[&1]);
+    shard.end_command();
+    assert!(shard.meta.leases.get(0, b"g").is_some());
 }

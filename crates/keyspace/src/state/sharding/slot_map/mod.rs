@@ -2,7 +2,8 @@
 //!
 //! A key belongs to the shard of its slot, unless a range rule (`ranges`) names another shard. During a slot
 //! migration (`moves`), some keys of a slot have moved and others have not. A key whose value was too large
-//! to migrate is *pinned* to its old shard. `plan` holds the rebalancing plan.
+//! to migrate is *pinned* to its old shard. `plan` holds the rebalancing plan. `reconcile` combines the maps
+//! of shards that have lost log entries.
 //!
 //! Each shard stores a copy of the map in its replicated settings. That copy is correct for the shard's own
 //! keys, and the copy of shard 0 is correct for all keys. The text format is `epoch count`, followed by these
@@ -19,6 +20,7 @@
 pub(crate) mod moves;
 pub(crate) mod plan;
 pub(crate) mod ranges;
+mod reconcile;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;

@@ -27,7 +27,7 @@ fn rank(from: usize, to: usize, slot: u16) -> Rank {
     (from as u64) << 56 | (to as u64) << 48 | u64::from(slot) << 32
 }
 
-fn slot_at(rank: Rank) -> u16 {
+pub(super) fn slot_at(rank: Rank) -> u16 {
     (rank >> 32) as u16
 }
 
@@ -131,16 +131,27 @@ impl SlotMap {
 
     /// The rank of a key, if the migration changes its shard.
     pub(crate) fn rank_in(&self, of: &SlotMigration, key: &[u8]) -> Option<Rank> {
-        let (slot, ruled) = (slot(key), self.rule_shard(key));
+        Some(self.first_rank(of, hash_tag(key), slot(key))? | (xxh3_64(key) >> 32))
+    }
+
+    /// The lowest rank of the keys with this hash tag and slot, if the migration changes their shard.
+    fn first_rank(&self, of: &SlotMigration, tag: &[u8], slot: u16) -> Option<Rank> {
+        let ruled = ranges::find(&self.rules, tag);
         let to = match of {
             SlotMigration::Slots(slots, to) if ruled.is_none() && slots.contains(&slot) => *to,
-            SlotMigration::Range(range, to) if range.compare(hash_tag(key)).is_eq() => {
-                to.unwrap_or(self.owner(slot))
-            }
+            SlotMigration::Range(range, to) if range.compare(tag).is_eq() => to.unwrap_or(self.owner(slot)),
             _ => return None,
         };
         let from = ruled.unwrap_or(self.owner(slot));
-        (from != to).then(|| rank(from, to, slot) | xxh3_64(key) >> 32)
+        (from != to).then(|| rank(from, to, slot))
+    }
+
+    /// [`Self::unpinned_shard`] of a key with this hash tag and slot, and with this hash in its rank.
+    pub(super) fn shard_at(&self, tag: &[u8], slot: u16, hash: u32) -> usize {
+        let gone = self.migrating.as_ref().and_then(|(of, done)| {
+            self.first_rank(of, tag, slot).filter(|first| (first | u64::from(hash)) < *done)
+        });
+        gone.map(shard_to).or_else(|| ranges::find(&self.rules, tag)).unwrap_or_else(|| self.owner(slot))
     }
 
     /// The shard that owns a key, ignoring pins.

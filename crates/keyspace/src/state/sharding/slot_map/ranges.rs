@@ -62,6 +62,11 @@ impl KeyRange {
         self.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&self.prefix)
     }
 
+    /// Its first hash tag, and the first one after it. For an open end, that is the bare prefix.
+    pub(super) fn border_tags(&self) -> [Vec<u8>; 2] {
+        [&self.start, &self.end].map(|bound| format!("{}{bound}", self.prefix).into_bytes())
+    }
+
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         self.prefix == other.prefix && self.start < other.end && other.start < self.end
     }

@@ -57,6 +57,12 @@ pub(crate) struct ListedKey {
     pub(crate) expire_at_ms: u64,
 }
 
+impl ListedKey {
+    fn bytes(&self) -> usize {
+        self.key.len() + self.type_name.len() + size_of::<Self>()
+    }
+}
+
 /// When a key expires or loses its last member; 0 means never. A locked shard keeps expired members (R29).
 pub(crate) fn end_of(record: &Record) -> u64 {
     let of_all = record.value.expirations().filter(|members| members.len() == record.value.member_count());
@@ -87,8 +93,17 @@ impl Listing {
     fn push(&mut self, hash: u64, record: &Record, room: usize) -> Option<usize> {
         let (key, type_name) = (record.key.as_bytes(), record.value.info().name);
         let expire_at_ms = end_of(record);
-        self.keys.push(ListedKey { hash, key: key.into(), type_name: type_name.into(), expire_at_ms });
-        room.checked_sub(key.len() + type_name.len() + size_of::<ListedKey>())
+        let listed = ListedKey { hash, key: key.into(), type_name: type_name.into(), expire_at_ms };
+
+        let room = room.checked_sub(listed.bytes());
+        self.keys.push(listed);
+        room
+    }
+
+    /// The memory of its keys, as [`Keyspace::list_keys`] counts it.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.keys.iter().map(ListedKey::bytes).sum()
     }
 }
 
@@ -131,15 +146,31 @@ impl Keyspace {
 
 /// The listings of one attempt of a transaction.
 #[derive(Debug, Default)]
-pub(crate) struct Listings(Vec<(ListingQuery, Listing)>);
+pub(crate) struct Listings {
+    answered: Vec<(ListingQuery, Listing)>,
+    /// All names are too many, so KEYS asks for each pattern however many there are.
+    keeps_to_patterns: bool,
+}
 
 impl Listings {
     pub(crate) fn record(&mut self, query: ListingQuery, answers: Vec<Listing>) {
-        self.0.push((query, Listing::merge(answers)));
+        self.answered.push((query, Listing::merge(answers)));
+    }
+
+    /// Whether KEYS asks for all names instead of those that match its pattern.
+    fn prefers_all_names(&self) -> bool {
+        self.answered.len() >= LISTINGS_MAX && !self.keeps_to_patterns
+    }
+
+    /// Makes KEYS ask for its pattern again. Returns false if it already does.
+    pub(crate) fn return_to_patterns(&mut self) -> bool {
+        let is_change = self.prefers_all_names();
+        self.keeps_to_patterns |= is_change;
+        is_change
     }
 
     fn exactly(&self, query: ListingQuery) -> Result<&Listing, ListingQuery> {
-        self.0.iter().find(|(asked, _)| *asked == query).map(|(_, listing)| listing).ok_or(query)
+        self.answered.iter().find(|(asked, _)| *asked == query).map(|(_, listing)| listing).ok_or(query)
     }
 
     /// The range that reaches furthest beyond a hash.
@@ -147,14 +178,15 @@ impl Listings {
         let begins_before = |query: &ListingQuery| {
             query.db == db && matches!(query.wanted, Wanted::Range { from, .. } if from <= hash)
         };
-        let ranges = self.0.iter().filter(|(query, _)| begins_before(query)).map(|(_, listing)| listing);
+        let ranges =
+            self.answered.iter().filter(|(query, _)| begins_before(query)).map(|(_, listing)| listing);
         ranges.max_by_key(|listing| (listing.end.is_none(), listing.end))
     }
 
     /// The query for a page of `count` keys for which no range suffices.
     pub(crate) fn next_range(&self, db: usize, from: u64, count: usize) -> ListingQuery {
         // The limits grow even if keys of the transaction, which are not listed, make the ranges fall short.
-        let limits = self.0.iter().map(|(query, _)| match query.wanted {
+        let limits = self.answered.iter().map(|(query, _)| match query.wanted {
             Wanted::Range { limit, .. } => limit,
             _ => 0,
         });
@@ -170,7 +202,7 @@ impl Listings {
             return self.exactly(all);
         }
         self.exactly(ListingQuery { db, wanted: Wanted::Matching(pattern.to_vec()) }).or_else(|matching| {
-            self.exactly(all).map_err(|all| if self.0.len() < LISTINGS_MAX { matching } else { all })
+            self.exactly(all).map_err(|all| if self.prefers_all_names() { all } else { matching })
         })
     }
 

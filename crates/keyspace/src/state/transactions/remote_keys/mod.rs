@@ -65,12 +65,18 @@ impl RemoteKeys {
         }
     }
 
-    /// Makes the keys local whose values take at most `bytes_max`.
-    pub fn need_whole_up_to(&mut self, bytes_max: usize) {
-        // A small key that a command needs with a large one has no size here, and must not take that one
-        // along.
-        let small = self.keys.iter().filter(|(_, value)| (1..=bytes_max).contains(&value.bytes));
-        self.need_whole(small.map(|(key, _)| key.clone()).collect::<Vec<_>>());
+    /// Makes the keys local whose values take at most `bytes_max` each, as far as they fit into `room`.
+    pub fn need_whole_up_to(&mut self, bytes_max: usize, mut room: usize) {
+        let mut small = Vec::new();
+        for (key, value) in &self.keys {
+            // A small key that a command needs with a large one has no size here, and must not take that one
+            // along.
+            if (1..=bytes_max.min(room)).contains(&value.bytes) {
+                room -= value.bytes;
+                small.push(key.clone());
+            }
+        }
+        self.need_whole(small);
     }
 
     /// Takes the keys whose values must be fetched before the next run, each with its shard.
@@ -86,6 +92,11 @@ impl RemoteKeys {
     /// Stores the answers of all shards to that query.
     pub fn record_listing(&mut self, query: ListingQuery, answers: Vec<Listing>) {
         self.listings.record(query, answers);
+    }
+
+    /// Called if the answers to that query are too large. Returns whether the next run may ask for less.
+    pub fn try_smaller_listings(&mut self) -> bool {
+        self.listings.return_to_patterns()
     }
 
     /// The request to each shard that has unanswered calls.
@@ -105,7 +116,8 @@ impl RemoteKeys {
     }
 
     /// Whether a run has needed to know more than the answers and the fetched values.
-    pub(crate) fn is_incomplete(&self) -> bool {
+    #[must_use]
+    pub fn is_incomplete(&self) -> bool {
         !self.to_fetch.is_empty()
             || self.to_list.is_some()
             || self.calls.shards_with_unanswered().next().is_some()
