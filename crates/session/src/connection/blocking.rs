@@ -3,7 +3,6 @@
 use std::cell::Cell;
 
 use quorate_env::Instant;
-use quorate_keyspace::command::{Props, lookup};
 use quorate_keyspace::{BlockedId, UnblockReason};
 use quorate_replica::Replica;
 use tokio::sync::Notify;
@@ -101,16 +100,14 @@ impl Connection {
     }
 
     /// Whether the connection closes instead of sending this reply to a blocking command. Workers reconnect,
-    /// as after a restart of Redis, but the error would end them.
-    pub(super) fn closes_instead_of(&self, reply: &[u8], was_blocked: bool) -> bool {
-        if !self.blocking.may_block.get() {
+    /// as after a restart of Redis, but the error would end them. UNKNOWN is always sent: a library would
+    /// silently resend a pop that may have taken an element.
+    pub(super) fn closes_instead_of(&self, reply: &[u8]) -> bool {
+        if !self.blocking.may_block.get() || !is_forced_unblock(reply) {
             return false;
         }
         // A library may reconnect silently, and then send EXEC without its WATCH.
         if self.watched.get() > 0 {
-            return false;
-        }
-        if !is_forced_unblock(reply) && !self.ends_pop_without_quorum(reply, was_blocked) {
             return false;
         }
 
@@ -118,21 +115,6 @@ impl Connection {
         let is_relayed = self.is_relayed();
         // Without the reply, a library would resend the writes that precede it in a pipeline.
         !is_relayed && !self.blocking.is_pipelined.get()
-    }
-
-    /// Whether a reply ends the wait of a pop on a node that disconnects its client for lack of a quorum
-    /// (R199). A command that has not blocked keeps its UNKNOWN, like any write, because libraries resend a
-    /// command after a disconnect.
-    fn ends_pop_without_quorum(&self, reply: &[u8], was_blocked: bool) -> bool {
-        if self.disconnect.get().is_none() {
-            return false;
-        }
-
-        let command = lookup(self.last_command.get().as_bytes());
-        let Some(pop) = command.filter(|command| command.is_blocking_pop()) else { return false };
-        // Such a node unblocks a move itself. That succeeds if the quorum returns in time.
-        let is_unblocked_move = pop.has(Props::KEEPS_DATA) && reply.starts_with(b"-UNBLOCKED");
-        is_unblocked_move || (was_blocked && reply.starts_with(b"-UNKNOWN"))
     }
 
     /// Why the client must not block, if so. As in Redis, a client that has closed its sending side does not

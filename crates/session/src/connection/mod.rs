@@ -357,7 +357,7 @@ impl Client for Connection {
             out.truncate(start);
             self.quit.set(true);
         }
-        if out.get(start..).is_some_and(|reply| self.closes_instead_of(reply, was_blocked)) {
+        if out.get(start..).is_some_and(|reply| self.closes_instead_of(reply)) {
             out.truncate(start);
             self.quit.set(true);
         }

@@ -161,8 +161,8 @@ fn connections_outlast_a_short_partition_and_any_without_quorum_loss_disconnect(
 #[test]
 fn a_push_that_commits_after_a_quorum_loss_reaches_the_blocked_client() {
     let mut lab = Lab::new(0, 3, Settings::default());
-    let [worker, with_timeout, waiter] = ["BRPOP tasks 0", "SET k v;BRPOP other 1", "SET k v;WAIT 9 0"]
-        .map(|words| client(&mut lab, 1, words));
+    let [worker, with_timeout, waiter] =
+        ["BRPOP tasks 0", "BRPOP other 1", "SET k v;WAIT 9 0"].map(|words| client(&mut lab, 1, words));
     lab.c.crash(2);
     lab.c.crash(3);
     client(&mut lab, 1, "LPUSH tasks task");
@@ -174,23 +174,6 @@ fn a_push_that_commits_after_a_quorum_loss_reaches_the_blocked_client() {
     lab.c.start(2);
     lab.run_for(4 * SECOND);
     assert_eq!(lab.values(worker).iter().map(flat).collect::<Vec<_>>(), ["tasks task"]);
-}
-
-#[test]
-fn a_blocked_pop_is_disconnected_without_the_error_that_would_end_its_worker() {
-    let mut lab = Lab::new(0, 3, Settings::default());
-    let workers = ["BRPOP a 1", "BLMOVE b c LEFT LEFT 0"].map(|words| client(&mut lab, 1, words));
-    let reader = client(&mut lab, 1, "XREAD BLOCK 1000 STREAMS s $");
-    lab.c.crash(2);
-    lab.c.crash(3);
-    let writers = ["BRPOP d 1", "RPOP d"].map(|words| client(&mut lab, 1, words));
-    lab.run_for(12 * SECOND);
-
-    assert_eq!(workers.map(|line| (lab.values(line).len(), lab.is_closed(line))), [(0, true); 2]);
-    // A library would resend them: the reader would skip entries, and the others could pop twice.
-    for line in writers.into_iter().chain([reader]) {
-        assert!(matches!(&lab.values(line)[..], [reply] if reply.as_error().is_some()));
-    }
 }
 
 #[test]
