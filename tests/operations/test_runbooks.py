@@ -560,6 +560,8 @@ def volume_restore(page):
     old = [one, page.servers[-1], three]
     assert_healthy(old)
     assert "has stopped" not in page.hosts.execute(status, 1)[1]
+    page.step("ACCEPT-LOSS")
+    assert_healthy(old)
     token = one.call("LOCK", "abandoned", 600_000)
 
     page.step("SHUTDOWN")
