@@ -19,6 +19,9 @@ def test_an_upgrade_during_faults_keeps_every_promise(tmp_path, figures):
     folder = tmp_path / "run"
     options = ["--upgrade-from", released, "--seconds", "20", "--seed", "1", "--heal-within", "120", "--json", "--keep", str(folder)]
     done = subprocess.run([binary(), "torture", *options], capture_output=True, text=True, timeout=600)
+    if "--found" not in subprocess.run([released, "server", "--help"], capture_output=True, text=True, check=True).stdout:
+        assert done.returncode != 0 and "cluster version 6 or later" in done.stderr, "the first release has no continuous backups"
+        return
     assert done.stdout, done.stderr
 
     report = json.loads(done.stdout)

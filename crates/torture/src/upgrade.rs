@@ -7,6 +7,7 @@ use std::fmt;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -35,6 +36,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Makes the nodes of `plan` start with the binary `old`.
 pub(crate) fn configure(plan: &mut ClusterSpec, old: &Path) -> anyhow::Result<()> {
     ensure!(old.is_file(), "--upgrade-from {}: there is no such file", old.display());
+    let help = Command::new(old.canonicalize()?).args(["server", "--help"]).output();
+    let help = help.with_context(|| format!("--upgrade-from {}", old.display()))?.stdout;
+    // Only the first release lacks this option.
+    ensure!(
+        String::from_utf8_lossy(&help).contains("--found"),
+        "--upgrade-from {}: the run needs backups, and so a release with cluster version 6 or later",
+        old.display()
+    );
+
     fs::create_dir_all(plan.dir.join(BINARIES))?;
     for (id, place) in (1..).zip(&mut plan.places) {
         let link = link(&plan.dir, id);
