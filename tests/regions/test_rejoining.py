@@ -56,7 +56,8 @@ def test_a_partial_copy_is_not_taken_for_the_database(region: Callable[..., Any]
         code, text = run(*tool)
         assert code == 1 and "JOIN had not finished" in text, text
 
-    west.launch().wait_answers()
+    # It serves no keys before its next JOIN.
+    west.launch()
     order(west, "JOIN", at(east))
     code, text = run("export", tmp_path / "whole.rdb", "--addr", at(west))
     assert code == 0 and f"{KEYS} keys" in text, text
