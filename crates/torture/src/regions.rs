@@ -243,10 +243,14 @@ impl Regions<'_> {
     }
 
     /// Injects faults until the time is over. Returns the number of each event.
+    ///
+    /// The checks of lost writes need a takeover, so a slow run continues until it has had one.
     fn inject_all(&mut self, mut rng: fastrand::Rng) -> anyhow::Result<BTreeMap<Event, u64>> {
         let command = self.run.command;
         let (mut bag, mut events) = (Vec::new(), BTreeMap::new());
-        while self.workload.start.elapsed().as_secs() < command.seconds {
+        while self.workload.start.elapsed().as_secs() < command.seconds
+            || self.workload.history().takeovers.is_empty()
+        {
             ensure!(!self.run.stop.is_set(), Interrupted);
             if bag.is_empty() {
                 bag = vec![Event::Switchover, Event::CutLink, Event::KillAndTakeover];
