@@ -149,7 +149,7 @@ def test_redis_py(node, protocol):
     c.close()
 
 
-@pytest.mark.extended_except("node2-*")
+@pytest.mark.extended_except("node2-resp2")
 def test_redis_py_pipelines_and_transactions(node, protocol):
     c = connect(node, protocol)
     c.flushall()

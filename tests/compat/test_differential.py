@@ -19,16 +19,16 @@ def servers():
     s.stop()
 
 
-@pytest.mark.extended_except("*-3", "sorted_sets-2")
+@pytest.mark.extended
 @pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.extended] if name in COSTLY else []) for name in FAMILIES])
+@pytest.mark.parametrize("name", FAMILIES)
 def test_replies_are_those_of_redis(servers, name, protocol):
     compare(servers, name, protocol, STEPS)
 
 
-@pytest.mark.parametrize("name", COSTLY)
-def test_the_first_replies_of_a_costly_family_are_those_of_redis(servers, name):
-    compare(servers, name, 3, 500)
+@pytest.mark.parametrize(("name", "protocol"), [*((name, 3) for name in FAMILIES), ("sorted_sets", 2)])
+def test_the_first_replies_are_those_of_redis(servers, name, protocol):
+    compare(servers, name, protocol, 500 if name in COSTLY else 1000)
 
 
 def compare(servers, name, protocol, steps):

@@ -31,7 +31,7 @@ def check(redis, node, commands):
         pytest.fail(f"the contents differ afterwards:\n{difference}")
 
 
-@pytest.mark.extended_except("leader-[12]", "follower-[0-3]")
+@pytest.mark.extended_except("leader-1", "follower-[01]")
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_equal_to_redis(redis, cluster, where, seed):

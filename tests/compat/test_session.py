@@ -465,6 +465,7 @@ COMMAND_FLAGS = {
 }
 
 
+@pytest.mark.extended_except("leader")
 def test_command_info_agrees_with_redis(redis, node):
     with node.connect() as c, Raw(redis.port) as r:
         names = [n for n in c.call("COMMAND", "LIST").value if not n.startswith(b"quorate")]

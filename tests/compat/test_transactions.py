@@ -87,6 +87,7 @@ def test_what_counts_as_a_change(redis, cluster, before, line):
         assert actual == expected
 
 
+@pytest.mark.extended_except("0", "1")
 @pytest.mark.parametrize("seed", range(60 if LONG else 8))
 def test_three_clients_in_lock_step(redis, cluster, seed):
     """Each step of each client is answered before the next: one order, so replies equal Redis's."""

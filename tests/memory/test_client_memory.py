@@ -251,6 +251,7 @@ def answers_of(connection, count, value):
         left -= len(piece)
 
 
+@pytest.mark.extended_except("200-*")
 @pytest.mark.parametrize(("count", "size"), [(1_000_000, 100), (200, MB)])
 def test_a_client_may_send_all_before_it_reads(node, count, size):
     # Far more answers than sockets and buffers take, and more commands than sockets do.

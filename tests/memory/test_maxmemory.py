@@ -74,6 +74,7 @@ def at_rest(node):
     return before if node.call("DBSIZE") == before else None
 
 
+@pytest.mark.extended_except("allkeys-lfu", "allkeys-random")
 @pytest.mark.parametrize("policy", ALL)
 def test_keys_go_and_memory_stays_below_the_limit(make_cluster, policy):
     node = make_cluster().start(1).nodes[0]

@@ -109,6 +109,7 @@ def test_a_monitor_is_closed_before_a_script_fills_the_memory_with_its_lines(mak
     assert node.call("PING") == "PONG"
 
 
+@pytest.mark.extended_except("4194304")
 @pytest.mark.parametrize("size", [MB // 2, 4 * MB])
 def test_a_large_value_for_many_blocked_clients_does_not_end_the_node(make_cluster, tmp_path, size):
     node = limited(make_cluster, tmp_path, "shards=1", megabytes=700)

@@ -77,6 +77,7 @@ def run(make_cluster, tmp_path, kind, shards, seed, rounds):
             assert not differing & differing_keys(source, node)
 
 
+@pytest.mark.extended_except("redis-1")
 @pytest.mark.parametrize(("kind", "shards"), [("redis", 1), ("valkey", 4)])
 def test_random_commands_are_imported(make_cluster, tmp_path, kind, shards):
     run(make_cluster, tmp_path, kind, shards, seed=1, rounds=6)

@@ -168,6 +168,7 @@ def test_the_user_needs_all_keys_of_the_index(client):
         client.call("EVAL_RO", BODY, 0)
 
 
+@pytest.mark.extended_except("three-logs")
 def test_searches_count_against_the_budget_of_a_script(client):
     loop = "for n = 1, 50000 do redis.pcall(unpack(ARGV)) end return 1"
     assert client.call("EVAL_RO", loop, 0, "HGET", "d:1", "n") == 1

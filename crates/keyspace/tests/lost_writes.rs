@@ -148,7 +148,17 @@ impl Fork {
 
 #[test]
 fn random_commands_of_every_family_are_repeated() {
-    let seeds = if std::env::var_os("QUORATE_LONG").is_some() { 300 } else { 40 };
+    repeat_random_commands(12);
+}
+
+#[test]
+#[ignore = "extended"]
+fn random_commands_are_repeated_with_more_seeds() {
+    repeat_random_commands(40);
+}
+
+fn repeat_random_commands(default_seeds: u64) {
+    let seeds = if std::env::var_os("QUORATE_LONG").is_some() { 300 } else { default_seeds };
     for seed in 0..seeds {
         let mut lines = Lines::new(seed);
         let all = (0..200).map(|_| lines.next()).filter(|line| !line[0].eq_ignore_ascii_case(b"acl"));

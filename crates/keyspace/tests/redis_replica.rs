@@ -104,7 +104,17 @@ pub(crate) fn contents(keyspace: &Keyspace, time_ms: u64) -> BTreeSet<String> {
 
 #[test]
 fn random_commands_of_every_family_are_replicated() {
-    for seed in 0..2 {
+    replicate_random_commands(0..1);
+}
+
+#[test]
+#[ignore = "extended"]
+fn random_commands_are_replicated_with_another_seed() {
+    replicate_random_commands(1..2);
+}
+
+fn replicate_random_commands(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let (mut lines, mut time_ms, mut merge) = (Lines::new(seed), START_MS, Merge::new(1));
         let (mut shards, mut unseen, mut mirror, mut db) =
             ([mirrored()], Keyspace::new(16), Keyspace::new(16), 0);

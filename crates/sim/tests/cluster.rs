@@ -134,11 +134,21 @@ fn no_promise_is_broken_when_shards_share_a_log() {
     );
 }
 
-/// With one log, with three, and while slots migrate. The clocks are right, so expiry times are checked too.
+/// With three logs, while slots migrate. The clocks are right, so expiry times are checked too.
 #[test]
 fn searches_see_every_acknowledged_write() {
+    search_under_faults(seeds(3).filter(|seed| seed % 3 == 2));
+}
+
+#[test]
+#[ignore = "extended"]
+fn searches_see_every_acknowledged_write_without_a_migration() {
+    search_under_faults(seeds(3).filter(|seed| seed % 3 != 2));
+}
+
+fn search_under_faults(chosen: impl Iterator<Item = u64>) {
     let faults = [FaultKind::CrashLeader, FaultKind::Crash, FaultKind::IsolateLeader, FaultKind::Transfer];
-    for seed in seeds(3) {
+    for seed in chosen {
         let (shards, grows) = [(1, false), (3, false), (3, true)][seed as usize % 3];
         // These seeds begin with the newest version, and have enough memory and an operator who moves slots.
         let plan =

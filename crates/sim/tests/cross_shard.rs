@@ -43,15 +43,19 @@ fn wait_for_leaders(c: &mut SimCluster) {
     assert!(c.run_until(is_there, 30 * SECOND), "leaders are not where they belong{}", c.describe());
 }
 
-/// Node 1 is the gateway node, node 2 leads the coordinator shard, and node 3 leads another shard.
 fn disturb(victim: usize, fault: Fault, lines: &[&str]) {
+    disturb_every(1, victim, fault, lines);
+}
+
+/// Node 1 is the gateway node, node 2 leads the coordinator shard, and node 3 leads another shard.
+fn disturb_every(stride: usize, victim: usize, fault: Fault, lines: &[&str]) {
     log_if_asked();
     let config =
         vec![("shard-logs".to_owned(), "separate".to_owned()), ("shards".to_owned(), SHARDS.to_string())];
     let mut c = SimCluster::with(victim as u64, 3, Settings { config, ..Settings::default() });
     let (a, b) = (key_in(1, "a"), key_in(2, "b"));
     let (mut happened, mut others) = (0, 0);
-    for step in 0..STEPS {
+    for step in (0..STEPS).step_by(stride) {
         wait_for_leaders(&mut c);
         let value = format!("{step}");
         let mut client = c.connect(1);
@@ -116,11 +120,23 @@ const MSET: &[&str] = &["MSET {a} {v} {b} {v}"];
 const MULTI: &[&str] = &["MULTI", "SET {a} {v}", "SET {b} {v}", "EXEC"];
 
 #[test]
+fn gateways_may_die_at_every_third_step() {
+    disturb_every(3, 1, Fault::Killed, MSET);
+}
+
+#[test]
+#[ignore = "extended"]
 fn gateways_may_die_at_each_step() {
     disturb(1, Fault::Killed, MSET);
 }
 
 #[test]
+fn coordinator_leaders_may_die_at_every_third_step() {
+    disturb_every(3, 2, Fault::Killed, MULTI);
+}
+
+#[test]
+#[ignore = "extended"]
 fn coordinator_leaders_may_die_at_each_step() {
     disturb(2, Fault::Killed, MULTI);
 }

@@ -101,6 +101,16 @@ fn run(seed: u64, policy: &str) -> (u32, u64) {
 
 #[test]
 fn replicas_agree_on_what_a_leader_evicts() {
+    evict(|policy| policy.ends_with("lru"));
+}
+
+#[test]
+#[ignore = "extended"]
+fn replicas_agree_on_what_a_leader_evicts_by_the_other_policies() {
+    evict(|policy| !policy.ends_with("lru"));
+}
+
+fn evict(is_chosen: fn(&str) -> bool) {
     for (seed, policy) in [
         "allkeys-lru",
         "allkeys-lfu",
@@ -112,6 +122,7 @@ fn replicas_agree_on_what_a_leader_evicts() {
     ]
     .into_iter()
     .enumerate()
+    .filter(|(_, policy)| is_chosen(policy))
     {
         let (refused, evicted) = run(seed as u64, policy);
         assert!(evicted > 50, "{policy}: {evicted}");
@@ -122,7 +133,17 @@ fn replicas_agree_on_what_a_leader_evicts() {
 
 #[test]
 fn replicas_agree_on_what_is_refused() {
-    for seed in 0..3 {
+    refuse(0..1);
+}
+
+#[test]
+#[ignore = "extended"]
+fn replicas_agree_on_what_is_refused_with_more_seeds() {
+    refuse(1..3);
+}
+
+fn refuse(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let (refused, evicted) = run(seed, "noeviction");
         assert!(refused > 100, "{refused}");
         assert_eq!(evicted, 0);

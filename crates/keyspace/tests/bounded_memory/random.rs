@@ -139,7 +139,17 @@ fn check(seed: u64, bug: Option<Bug>) -> Result<(), String> {
 /// `QUORATE_SEEDS=N` runs more seeds.
 #[test]
 fn the_peak_stays_within_the_live_data_and_the_limits() {
-    let seeds = std::env::var("QUORATE_SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
+    check_seeds(1);
+}
+
+#[test]
+#[ignore = "extended"]
+fn the_peak_stays_within_the_limits_with_more_seeds() {
+    check_seeds(2);
+}
+
+fn check_seeds(default_seeds: u64) {
+    let seeds = std::env::var("QUORATE_SEEDS").map_or(default_seeds, |seeds| seeds.parse().unwrap());
     assert_eq!(Vec::from_iter((0..seeds).filter_map(|seed| check(seed, None).err())), [""; 0]);
 }
 

@@ -180,7 +180,17 @@ fn any_command(lines: &mut Lines) -> (BatchBuilder, String) {
 
 #[test]
 fn commands_of_every_family_converge() {
-    for seed in seeds(3) {
+    converge_with_every_family(1);
+}
+
+#[test]
+#[ignore = "extended"]
+fn commands_of_every_family_converge_with_three_seeds() {
+    converge_with_every_family(3);
+}
+
+fn converge_with_every_family(default_seeds: u64) {
+    for seed in seeds(default_seeds) {
         let (_seed, mut lines) = (Seed(seed), Lines::new(seed));
         disturb(seed, 1500, |group, r, _| _ = group.apply(r, any_command(&mut lines).0));
     }

@@ -248,6 +248,7 @@ fn mixed_pipelines(seed: u64) -> Vec<Violation> {
 }
 
 #[test]
+#[ignore = "extended"]
 fn replies_keep_the_order_of_their_commands() {
     for seed in 0..4 {
         let violations = mixed_pipelines(seed);

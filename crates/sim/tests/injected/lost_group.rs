@@ -182,7 +182,17 @@ fn two_nodes_give_up_a_log_at_the_same_time() {
 
 #[test]
 fn a_group_is_lost_during_a_migration_and_a_transaction() {
-    for (log, to, pause) in [(1, 1, 0), (1, 2, 10), (2, 2, 20), (2, 1, 30)] {
+    lose_during_a_migration(&[(1, 1, 0), (2, 1, 30)]);
+}
+
+#[test]
+#[ignore = "extended"]
+fn a_group_is_lost_at_other_moments_of_a_migration() {
+    lose_during_a_migration(&[(1, 2, 10), (2, 2, 20)]);
+}
+
+fn lose_during_a_migration(cases: &[(usize, usize, u32)]) {
+    for &(log, to, pause) in cases {
         let mut loss = Loss::new(4, log);
         let moving = key_in(3 - to, "m");
         loss.ask(0, &format!("SET {moving} 1"));

@@ -399,8 +399,14 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
 
 #[test]
 fn active_active_regions_keep_their_promises() {
-    // In the second one, a rebuild needs the last changesets of a removed region.
-    [0, 196].into_iter().for_each(|seed| _ = run(seed));
+    // In this seed, a rebuild needs the last changesets of a removed region.
+    run(196);
+}
+
+#[test]
+#[ignore = "extended"]
+fn active_active_regions_keep_their_promises_with_another_seed() {
+    run(0);
 }
 
 /// In the first run, a rebuild ends only once the clocks differ by less than 2 seconds. In the second, a

@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use proptest::test_runner::TestCaseResult;
 
 use super::*;
 
@@ -174,41 +175,56 @@ fn an_estimate_that_is_up_to_date_counts() {
     assert_ne!(count(&bytes), Ok(77));
 }
 
-proptest! {
-    /// Compares both encodings with a plain array.
-    #[test]
-    fn registers_keep_the_highest_value(
-        places in prop::collection::vec(
-            (prop_oneof![0_u16..200, 16_300_u16..16_384, 0_u16..16_384], 1_u8..=51), 0..400
-        ),
-        sparse_len_max in prop_oneof![Just(0), Just(100), Just(SPARSE_LEN_MAX)],
-    ) {
-        let mut model = [0; REGISTERS];
-        let (mut bytes, mut dense) = (new(), new());
-        make_dense(&mut dense).unwrap();
-        for (index, value) in places {
-            let update = RegisterUpdate { index, value };
-            let changed = model[usize::from(index)] < value;
-            model[usize::from(index)] = value.max(model[usize::from(index)]);
-            prop_assert_eq!(would_raise_dense(&dense, update), changed);
-            prop_assert_eq!(raise_dense(&mut dense, update), changed);
-            prop_assert_eq!(raise(&mut bytes, update, sparse_len_max), Ok(changed));
-        }
-        prop_assert_eq!(registers(&bytes), model);
-        prop_assert_eq!(registers(&dense), model);
-        invalidate_cache(&mut bytes);
-        invalidate_cache(&mut dense);
-        prop_assert_eq!(count(&bytes), count(&dense));
-        let mut union = Union::default();
-        union.merge(&bytes).unwrap();
-        prop_assert_eq!(Ok(union.count()), count(&dense));
-        let mut merged = new();
-        union.merge_into(&mut merged, sparse_len_max).unwrap();
-        prop_assert_eq!(registers(&merged), model);
-        make_dense(&mut bytes).unwrap();
-        prop_assert_eq!(bytes, dense);
-    }
+#[test]
+fn registers_keep_the_highest_value() {
+    compare_random_registers(32);
+}
 
+#[test]
+#[ignore = "extended"]
+fn registers_keep_the_highest_value_in_more_cases() {
+    compare_random_registers(256);
+}
+
+fn compare_random_registers(cases: u32) {
+    let index = prop_oneof![0_u16..200, 16_300_u16..16_384, 0_u16..16_384];
+    let any_places = prop::collection::vec((index, 1_u8..=51), 0..400);
+    let any_len_max = prop_oneof![Just(0), Just(100), Just(SPARSE_LEN_MAX)];
+    proptest!(ProptestConfig::with_cases(cases), |(places in any_places, sparse_len_max in any_len_max)| {
+        compare_registers(places, sparse_len_max)?;
+    });
+}
+
+/// Compares both encodings with a plain array.
+fn compare_registers(places: Vec<(u16, u8)>, sparse_len_max: usize) -> TestCaseResult {
+    let mut model = [0; REGISTERS];
+    let (mut bytes, mut dense) = (new(), new());
+    make_dense(&mut dense).unwrap();
+    for (index, value) in places {
+        let update = RegisterUpdate { index, value };
+        let changed = model[usize::from(index)] < value;
+        model[usize::from(index)] = value.max(model[usize::from(index)]);
+        prop_assert_eq!(would_raise_dense(&dense, update), changed);
+        prop_assert_eq!(raise_dense(&mut dense, update), changed);
+        prop_assert_eq!(raise(&mut bytes, update, sparse_len_max), Ok(changed));
+    }
+    prop_assert_eq!(registers(&bytes), model);
+    prop_assert_eq!(registers(&dense), model);
+    invalidate_cache(&mut bytes);
+    invalidate_cache(&mut dense);
+    prop_assert_eq!(count(&bytes), count(&dense));
+    let mut union = Union::default();
+    union.merge(&bytes).unwrap();
+    prop_assert_eq!(Ok(union.count()), count(&dense));
+    let mut merged = new();
+    union.merge_into(&mut merged, sparse_len_max).unwrap();
+    prop_assert_eq!(registers(&merged), model);
+    make_dense(&mut bytes).unwrap();
+    prop_assert_eq!(bytes, dense);
+    Ok(())
+}
+
+proptest! {
     #[test]
     fn hostile_runs_never_panic(
         runs in prop::collection::vec(any::<u8>(), 0..60), index in 0_u16..16_384, value in 1_u8..=51

@@ -4,13 +4,13 @@ use super::{EAST, MS, Operator, SECOND, run};
 
 #[test]
 fn runbooks_keep_the_promises() {
-    (0..3).for_each(|seed| _ = run(seed));
+    run(0);
 }
 
 #[test]
 #[ignore = "extended"]
 fn runbooks_keep_the_promises_with_more_seeds() {
-    (3..6).for_each(|seed| _ = run(seed));
+    (1..6).for_each(|seed| _ = run(seed));
 }
 
 /// In this seed, a deposed leader's replication stream ends during the search for a follower's last entry.

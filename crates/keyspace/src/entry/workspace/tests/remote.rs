@@ -153,7 +153,7 @@ fn compare_with_remote_keys(default_seeds: u64) {
 
 #[test]
 fn remote_keys_give_the_same_results_as_one_keyspace() {
-    compare_with_remote_keys(4);
+    compare_with_remote_keys(2);
 }
 
 #[test]

@@ -308,5 +308,11 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
 
 #[test]
 fn runbooks_keep_the_promises_in_a_group() {
-    (0..3).for_each(|seed| _ = run(seed));
+    run(0);
+}
+
+#[test]
+#[ignore = "extended"]
+fn runbooks_keep_the_promises_in_a_group_with_more_seeds() {
+    (1..3).for_each(|seed| _ = run(seed));
 }
