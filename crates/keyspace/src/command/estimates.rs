@@ -283,6 +283,8 @@ pub(crate) fn key_names(inputs: &Inputs<'_>) -> Charge {
 
 /// The work of visiting the WATCH versions of one database.
 const WATCH_VERSIONS_STEPS: u64 = 8000;
+/// Their size. A change copies them if they are shared.
+const WATCH_VERSIONS_BYTES: u64 = 512 << 10;
 
 /// The work of a flush apart from freeing the keys, for which their commands have paid. It wakes all blocked
 /// clients.
@@ -301,7 +303,8 @@ pub(crate) fn swap(inputs: &Inputs<'_>) -> Charge {
     let databases = inputs.args[1..].iter().filter_map(|db| keyspace.databases.get(unsigned(db) as usize));
     let keys: u64 = databases.map(|database| database.table.len() as u64).sum();
     let others = (keyspace.blocked.len() + 32 * keyspace.capture_count()) as u64;
-    Charge::of_steps(4 * WATCH_VERSIONS_STEPS + (keys.min(QUEUES_MAX) + others) * SORT_STEPS)
+    let steps = 4 * WATCH_VERSIONS_STEPS + (keys.min(QUEUES_MAX) + others) * SORT_STEPS;
+    Charge { temporary: 2 * WATCH_VERSIONS_BYTES, ..Charge::of_steps(steps) }
 }
 
 /// DEBUG POPULATE

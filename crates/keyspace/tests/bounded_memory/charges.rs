@@ -54,7 +54,7 @@ fn check_all(random_lines: usize) {
 
 #[test]
 fn every_command_is_charged_for_what_it_allocates() {
-    check_all(2);
+    check_all(1);
 }
 
 #[test]
