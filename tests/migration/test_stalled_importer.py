@@ -37,6 +37,9 @@ class Stall:
         self.listener.shutdown(socket.SHUT_RDWR)
         self.listener.close()
 
+    def matches(self, data):
+        return self.marker in data
+
     def accept(self):
         with contextlib.suppress(OSError):
             while True:
@@ -47,7 +50,7 @@ class Stall:
     def requests(self, client, upstream):
         with contextlib.suppress(OSError):
             while data := client.recv(1 << 20):
-                if self.marker in data and not self.held.is_set():
+                if self.matches(data) and not self.held.is_set():
                     self.held.set()
                     self.released.wait()
                 upstream.sendall(data)
@@ -61,6 +64,23 @@ class Stall:
                     client.sendall(data)
 
 
+class StallAlone(Stall):
+    """It holds back a request that is exactly `marker`, and so is not part of a transaction."""
+
+    def matches(self, data):
+        return data == self.marker
+
+
+class StallStream(Stall):
+    """It holds back the server's side of the connection instead."""
+
+    def requests(self, client, upstream):
+        super().replies(client, upstream)
+
+    def replies(self, upstream, client):
+        super().requests(upstream, client)
+
+
 class Break(Stall):
     """A relay that breaks the connection when it reads exactly `marker`."""
 
@@ -72,9 +92,9 @@ class Break(Stall):
 
 
 @contextlib.contextmanager
-def stalled(beside, node, marker, source, *options):
+def stalled(beside, node, marker, source, *options, relay=Stall):
     """Starts an importer, and delivers its request with `marker` at the end of the block."""
-    with contextlib.closing(Stall(node, marker)) as stall:
+    with contextlib.closing(relay(node, marker)) as stall:
         importer = beside.quorate("import", source, "--into", addr(stall), *options)
         assert stall.held.wait(60), importer.log()
         yield importer
@@ -170,3 +190,48 @@ def test_an_import_fails_if_a_change_outside_a_transaction_gets_no_reply(beside,
         importer = beside.quorate("import", source.save(), "--into", addr(relay), "--functions", "--merge")
         assert importer.process.wait(60) == 1
     assert "the outcome of FUNCTION is unknown" in importer.log()
+
+
+def test_a_killed_importers_change_outside_a_transaction_blocks_the_next(beside, region):
+    source, east, west = beside.redis(), region("east"), region("west")
+    group(east, west)
+    source.call("FUNCTION", "LOAD", LIBRARY)
+    file, options = source.save(), ["--functions", "--merge"]
+    alone = encode("FUNCTION", "LOAD", "REPLACE", LIBRARY)
+    again = ["import", file, "--into", addr(west), *options]
+
+    with stalled(beside, west, alone, file, *options, relay=StallAlone) as importer:
+        importer.kill()
+        for line in again, [*again, "--anew"], ["import", "--finish", "--into", addr(west)]:
+            assert "has sent FUNCTION and has no reply" in quorate(*line, ends_with=1)
+    quorate(*again, "--nodes-checked")
+    assert west.call("EXISTS", "quorate:import") == 0
+
+
+def test_a_cut_over_waits_for_a_running_importers_change_outside_a_transaction(beside, region):
+    source, east, west = beside.redis(), region("east"), region("west")
+    group(east, west)
+    source.call("FUNCTION", "LOAD", LIBRARY)
+    alone = encode("FUNCTION", "LOAD", "REPLACE", LIBRARY)
+
+    with stalled(beside, west, alone, url(source), "--functions", relay=StallAlone):
+        second = beside.quorate("import", url(source), "--into", addr(west), "--functions", "--cut-over")
+        second.wait_says("waiting for the reply")
+    assert second.process.wait(120) == 0, second.log()
+
+
+def test_no_cut_over_from_a_replica_that_lacks_writes(beside, make_cluster):
+    node = make_cluster().start(1).nodes[0]
+    # With a file as the full sync, the command stream needs no acknowledgement to start.
+    primary = beside.redis("system", "repl-diskless-sync no")
+    with contextlib.closing(StallStream(primary, b"delayed")) as link:
+        replica = beside.redis("system", "repl-timeout 3600").follow(link)
+        primary.call("SET", "delayed", 1)
+        assert link.held.wait(60)
+        named = ["--source-primary", addr(primary)]
+        said = quorate("import", url(replica), "--into", addr(node), "--cut-over", *named, ends_with=1)
+        assert "has not received the last writes of its primary" in said
+
+        link.released.set()
+        cut_over(replica, node, *named)
+    assert node.call("GET", "delayed") == b"1"

@@ -35,6 +35,7 @@ def load(beside, kind, file):
     return beside.redis(kind, f"dir {file.parent}", f"dbfilename {file.name}", "sanitize-dump-payload yes")
 
 
+@pytest.mark.extended_except("redis-valkey", "valkey-redis")
 @pytest.mark.parametrize(("kind", "back"), [("system", "redis72"), ("redis", "valkey"), ("valkey", "redis")])
 def test_a_file_comes_in_and_goes_out(beside, node, tmp_path, kind, back):
     source, timed = beside.redis(kind, "maxmemory-policy " + ("volatile-lfu" if kind == "redis" else "volatile-lru")), kind in WITH_FIELD_DEADLINES
@@ -468,9 +469,33 @@ def test_a_stalled_batch_has_no_effect_after_the_import(beside, node):
 
 
 @pytest.mark.extended
-def test_a_cut_over_from_a_replica_warns(beside, node):
+def test_a_cut_over_from_a_replica_asks_the_named_primary(beside, node):
     primary = beside.redis()
     replica = beside.redis("system", f"replicaof 127.0.0.1 {primary.address[1]}")
     primary.call("SET", "a", 1)
     eventually(lambda: replica.call("GET", "a"), "the replica follows")
-    assert "the source is a replica" in quorate(*live(replica, node), "--cut-over")
+    line = [*live(replica, node), "--cut-over", "--source-primary"]
+    assert "is not the primary of the source" in quorate(*line, addr(beside.redis()), ends_with=1)
+    assert "is a replica too" in quorate(*line, addr(replica), ends_with=1)
+    assert node.call("DBSIZE") == 0
+
+    primary.call("ACL", "SETUSER", "importer", "on", ">right", "+info")
+    assert "WRONGPASS" in quorate(*line, f"redis://importer:wrong@{addr(primary)}", ends_with=1)
+    said = quorate(*line, f"redis://importer:right@{addr(primary)}")
+    assert "the last writes of its primary" in said and "WARNING" not in said
+
+
+@pytest.mark.extended
+def test_a_named_primary_of_a_source_that_is_no_replica_is_reported(beside, node):
+    source = beside.redis()
+    assert "has no effect" in quorate(*live(source, node), "--cut-over", "--source-primary", addr(source))
+
+
+@pytest.mark.extended
+def test_a_cut_over_from_a_replica_waits_for_a_heartbeat_and_contacts_no_unnamed_primary(beside, node):
+    primary = beside.redis("system", "repl-ping-replica-period 1")
+    replica = beside.redis().follow(primary)
+    primary.call("CONFIG", "RESETSTAT")
+    said = quorate(*live(replica, node), "--cut-over")
+    assert "a heartbeat of its primary" in said and "cannot be detected" in said
+    assert b"cmdstat_info" not in primary.call("INFO", "commandstats")

@@ -4,10 +4,13 @@
 //! That transaction watches the key. After a lost reply, the importer reads the key to learn whether the
 //! transaction committed, and a delayed duplicate has no effect. Another importer takes over by writing its
 //! own run ID to the key. Other changes watch the key too, so that a stalled node cannot apply them later.
+//! A change that cannot run in a transaction is noted in the key, and blocks a takeover until its reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, PoisonError, RwLock};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use quorate_client::Client;
@@ -15,11 +18,16 @@ use quorate_resp::Value;
 use serde::{Deserialize, Serialize};
 
 use crate::connection::{Commands, Connection, check_reply, check_transient};
+use crate::options::Import;
+use crate::progress::print_line;
 
 /// A hash in database 0, with the fields `run` and `state`.
 pub(crate) const KEY: &[u8] = quorate_keyspace::IMPORT_KEY;
 /// After this many aborted attempts, a takeover first stops the running importer.
 const WATCHED_TAKEOVERS: u64 = 20;
+/// How long a takeover waits for the running importer to record the reply to an unguarded change.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, thiserror::Error)]
 #[error("another `quorate import` has taken over")]
@@ -65,6 +73,48 @@ pub(crate) struct State {
     pub(crate) awaits_replies: bool,
     /// A command may have failed unnoticed, so the cut-over must compare all keys.
     pub(crate) has_lost_replies: bool,
+    /// The name of a command that may have been sent outside a transaction, and has no reply.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unguarded: Option<String>,
+}
+
+impl State {
+    /// Fails while a stalled node may hold a change that the checkpoint cannot abort.
+    fn check_settled(&self) -> anyhow::Result<()> {
+        let Some(name) = &self.unguarded else { return Ok(()) };
+        bail!(
+            "an importer has sent {} and has no reply. A stalled node may still apply it over a newer \
+             change. Stop that importer, check that all nodes of all regions respond, and then add \
+             --nodes-checked",
+            name.escape_debug()
+        )
+    }
+}
+
+/// Watches the key at a moment when it notes no unguarded change. A running importer can record the reply to
+/// one only while it owns the key, so a takeover in the middle would stop both importers.
+fn watch_settled(client: &mut Client) -> anyhow::Result<()> {
+    let mut look = Commands::in_db(0);
+    look.push(&[b"UNWATCH"]);
+    look.push(&[b"WATCH", KEY]);
+    look.push(&[b"HGET", KEY, b"state"]);
+
+    let mut waits_since = None;
+    loop {
+        let state = look.send(client)?[3].as_bytes().map(parse).transpose()?.unwrap_or_default();
+        if state.unguarded.is_none() {
+            return Ok(());
+        }
+
+        let since = waits_since.get_or_insert_with(|| {
+            print_line("waiting for the reply to a change of another importer");
+            Instant::now()
+        });
+        if since.elapsed() >= SETTLE_TIMEOUT {
+            return state.check_settled();
+        }
+        sleep(SETTLE_POLL_INTERVAL);
+    }
 }
 
 /// The checkpoint of this run, and the connection that commits it.
@@ -89,14 +139,14 @@ impl Checkpoint {
     }
 
     /// Resumes the import of this source, or starts a new one. A new import needs an empty cluster unless
-    /// `merges` is set.
+    /// `--merge` is given.
     pub(crate) fn begin(
         mut conn: Connection,
         source: &str,
         is_live: bool,
-        anew: bool,
-        merges: bool,
+        command: &Import,
     ) -> anyhow::Result<Self> {
+        let anew = command.anew;
         let check = |conn: &mut Connection| {
             let unfinished = Self::load(conn)?.filter(|old| !old.is_untouched);
             if let Some(old) = &unfinished {
@@ -107,14 +157,14 @@ impl Checkpoint {
                     "the import of {} is not finished. Resume it, or {or_anew}end it with --finish",
                     old.source
                 );
-            } else if !merges {
+            } else if !command.merge {
                 check_empty(conn, is_live)?;
             }
             Ok(unfinished.is_some())
         };
         let resumes = check(&mut conn)?;
 
-        let mut checkpoint = Self::take_over(conn)?;
+        let mut checkpoint = Self::take_over(conn, command)?;
         // Another importer may have run since the check. Clients may use the cluster by now, and a full sync
         // would delete their writes.
         if resumes && checkpoint.written.is_none() {
@@ -138,12 +188,16 @@ impl Checkpoint {
         Ok(checkpoint)
     }
 
-    pub(crate) fn take_over(mut conn: Connection) -> anyhow::Result<Self> {
+    pub(crate) fn take_over(mut conn: Connection, command: &Import) -> anyhow::Result<Self> {
         let run = format!("{:016x}{:x}", fastrand::u64(..), std::process::id());
         let delete = conn.delete_command()?;
         conn.with_retries(|client| {
             for attempt in 1_u64.. {
-                watch(client)?;
+                if command.nodes_checked {
+                    watch(client)?;
+                } else {
+                    watch_settled(client)?;
+                }
                 let reply = transact(client, &[b"HSET", KEY, b"run", run.as_bytes()])?;
                 if !reply.is_null() {
                     return check_exec(&reply);
@@ -161,6 +215,11 @@ impl Checkpoint {
 
         let written = conn.call(0, &[b"HGET", KEY, b"state"])?.as_bytes().map(<[u8]>::to_vec);
         let mut state: State = written.as_deref().map(parse).transpose()?.unwrap_or_default();
+        if command.nodes_checked {
+            state.unguarded = None;
+        }
+        state.check_settled()?;
+
         state.has_lost_replies |= std::mem::take(&mut state.awaits_replies);
         Ok(Self { conn, run, state, written, delete, key_lock: Arc::default() })
     }
@@ -234,20 +293,57 @@ impl Checkpoint {
                 Value::Array(mut replies) => replies.pop().context("no reply")?,
                 // The transaction was refused. An active-active region, for example, cannot forward it to the
                 // primary region. The command then runs alone, or gives its own error.
-                Value::Error(_) => call_unguarded(client, args)?,
+                Value::Error(_) => return Ok(None),
                 _ => bail!(io::Error::other("the key quorate:import has changed")),
             };
             check_transient(&reply)?;
-            Ok(reply)
+            Ok(Some(reply))
         })?;
+        let reply = match reply {
+            Some(reply) => reply,
+            None => self.execute_unguarded(db, args)?,
+        };
 
         // This aborts an earlier attempt that a stalled node still holds.
         self.save()?;
         Ok(reply)
     }
 
+    /// Executes a command outside a transaction. The checkpoint names it first, so that other importers know
+    /// of it even if this one is killed.
+    fn execute_unguarded(&mut self, db: u64, args: &[&[u8]]) -> anyhow::Result<Value> {
+        self.state.check_settled()?;
+        self.state.unguarded = Some(String::from_utf8_lossy(args[0]).into_owned());
+        self.save()?;
+
+        let mut before = Commands::in_db(0);
+        before.push(&[b"HGET", KEY, b"run"]);
+        before.select(db);
+        let mut is_unknown = false;
+        let reply = self.conn.with_retries(|client| {
+            check_run(&before.send(client)?[1], &self.run)?;
+            let reply = call_unguarded(client, args).inspect_err(|_| is_unknown = true)?;
+            check_transient(&reply)?;
+            Ok(reply)
+        });
+        if is_unknown {
+            return reply;
+        }
+
+        // Each attempt has its reply, so no node holds one. After a success, the caller saves that.
+        self.state.unguarded = None;
+        if reply.is_err()
+            && let Err(error) = self.save()
+        {
+            print_line(format!("cannot record that the change was not applied: {error:#}"));
+        }
+        reply
+    }
+
     /// Deletes the checkpoint, if this run still owns it.
     pub(crate) fn end(&mut self) -> anyhow::Result<()> {
+        self.state.check_settled()?;
+
         let mut was_sent = false;
         self.conn.with_retries(|client| {
             let owner = watch(client)?;
@@ -294,7 +390,7 @@ fn call_unguarded(client: &mut Client, args: &[&[u8]]) -> anyhow::Result<Value> 
     };
     bail!(
         "the outcome of {} is unknown ({cause}). A stalled node may still apply it: check that all nodes \
-         respond, and then run the import again",
+         respond, and then run the import again with --nodes-checked",
         String::from_utf8_lossy(args[0])
     )
 }

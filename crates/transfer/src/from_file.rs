@@ -55,7 +55,7 @@ pub(crate) fn run(command: &Import, path: &str, mut target: Connection) -> anyho
     notes.iter().for_each(print_line);
     let (source, name) =
         Source::open(command, files, &mut target, &left_out).context("nothing was written")?;
-    let mut checkpoint = Checkpoint::begin(target, &name, false, command.anew, command.merge)?;
+    let mut checkpoint = Checkpoint::begin(target, &name, false, command)?;
     source.load(&mut checkpoint).context(
         "the import is incomplete: run the same command to resume it, or use --finish to abandon it",
     )?;

@@ -14,6 +14,7 @@
 //! | `translate`, `postponed_ttls`, `users` | translation of replicated commands; TTLs until the cut-over; ACL users |
 //! | `indexes` | the definitions of search indexes |
 //! | `recopy` | copies keys whose commands had another result again, before the cut-over |
+//! | `source_replica` | whether a source that is a replica has all writes of its primary |
 //! | `losses` | what the decoding of a document loses |
 //! | `announcement` | the advice to set `announce-mode` |
 //! | `check`, `local` | checks whether the cluster will accept a key; a keyspace inside the importer |
@@ -49,6 +50,7 @@ pub(crate) mod progress;
 mod rdb;
 mod recopy;
 pub(crate) mod replication_link;
+mod source_replica;
 mod to_file;
 mod translate;
 mod users;
@@ -70,7 +72,7 @@ pub fn import(command: &options::Import) -> anyhow::Result<ExitCode> {
         "--into {into} is not a Quorate node, or the user may not run the QUORATE command"
     );
     match &command.source {
-        None => live::finish_without_source(target)?,
+        None => live::finish_without_source(command, target)?,
         Some(url) if url.contains("://") => live::run(command, url, target)?,
         // Commands and scripts run in this process, and need the same stack size as on a node.
         Some(path) => thread::scope(|scope| {

@@ -20,6 +20,7 @@ use crate::local::libraries;
 use crate::options::Import;
 use crate::progress::{LeftOut, locked, print_line};
 use crate::recopy::{Recopy, Scope};
+use crate::source_replica::{self, Goal, NamedPrimary};
 use crate::translate::Translator;
 use crate::{indexes, postponed_ttls, users};
 
@@ -31,12 +32,16 @@ const QUIET_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow::Result<()> {
     ensure!(!command.merge, "--merge is for files: an import from a running server needs an empty cluster");
     let source = Endpoint::discover(url, command.source_password.as_deref())?;
+    let source_primary = NamedPrimary::parse(command, &source.login)?;
     let primaries = source.primaries()?;
     let mut first = Connection::open(&primaries[0].addr, &source.login)?;
     ensure!(
         !first.is_quorate(),
         "the source is Quorate: join nodes to it, or use `quorate backup` and `restore`"
     );
+    if let Some(primary) = &source_primary {
+        primary.check(&mut first)?;
+    }
     check_eviction(&mut target)?;
     let limits = Limits::query(&mut target)?;
     if let Some(prefix) = limits.origins.first() {
@@ -45,7 +50,7 @@ pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow
              Until the cut-over, run the nodes without write= in the parameter `origin`"
         );
     }
-    let mut checkpoint = Checkpoint::begin(target.duplicate(), &source.name, true, command.anew, false)?;
+    let mut checkpoint = Checkpoint::begin(target.duplicate(), &source.name, true, command)?;
     let advice =
         if source.is_cluster() { None } else { announcement::advice(SourceKind::Standalone, &mut target)? };
     advice.iter().for_each(print_line);
@@ -92,7 +97,8 @@ pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow
         addr: Mutex::new(primary.addr),
         reached: Mutex::default(),
     });
-    match (Monitor { shared, followers: &followers.collect::<Vec<_>>(), target, run, changes: 0 }).run() {
+    let followers = &followers.collect::<Vec<_>>();
+    match (Monitor { shared, followers, target, run, source_primary, changes: 0, is_cut_off: false }).run() {
         Err(error) if error.is::<TakenOver>() && command.cut_over => bail!(
             "no cut-over: {TakenOver}. Stop that importer and any service that restarts it, and run the \
              same command again"
@@ -161,9 +167,9 @@ fn check_eviction(target: &mut Connection) -> anyhow::Result<()> {
 }
 
 /// `--finish`: ends an import without its source.
-pub(crate) fn finish_without_source(mut target: Connection) -> anyhow::Result<()> {
+pub(crate) fn finish_without_source(command: &Import, mut target: Connection) -> anyhow::Result<()> {
     Checkpoint::load(&mut target)?.context("this cluster has no unfinished import")?;
-    let mut checkpoint = Checkpoint::take_over(target)?;
+    let mut checkpoint = Checkpoint::take_over(target, command)?;
     let state = &checkpoint.state;
     print_line(format!(
         "Ending the import of {} with the data received so far. Nothing is verified.",
@@ -210,9 +216,12 @@ struct Monitor<'a> {
     followers: &'a [Follower<'a>],
     target: Connection,
     run: String,
+    source_primary: Option<NamedPrimary>,
     /// The sum of `rdb_changes_since_last_save` over the primaries. It counts deletions by clients but not by
     /// expiry, which look alike in the stream.
     changes: u64,
+    /// The source is a replica whose link to its primary is down.
+    is_cut_off: bool,
 }
 
 impl Monitor<'_> {
@@ -290,10 +299,20 @@ impl Monitor<'_> {
             .iter()
             .filter_map(|goal| goal.get("rdb_changes_since_last_save")?.parse::<u64>().ok())
             .sum();
+
+        let was_cut_off =
+            std::mem::replace(&mut self.is_cut_off, goals.iter().any(source_replica::is_cut_off));
+        if self.is_cut_off && !was_cut_off {
+            print_line(
+                "the source is a replica that has lost its primary: no cut-over until that link is up. \
+                 --finish accepts the data received so far",
+            );
+        }
+
         sleep(POLL_INTERVAL);
         let lags = self.followers.iter().enumerate().map(|(n, follower)| {
             let (goal, reached) = (goals.get(n)?, locked(&follower.reached).clone()?);
-            let is_cut_off = goal.get("master_link_status").is_some_and(|status| status != "up");
+            let is_cut_off = source_replica::is_cut_off(goal);
             let is_same = goal.get("master_replid").is_none_or(|id| *id == reached.id) && !is_cut_off;
             Some(
                 goal.get("master_repl_offset")
@@ -366,20 +385,51 @@ impl Monitor<'_> {
         }
         let addr = locked(&self.followers[0].addr).clone();
         let mut first = Connection::open(&addr, &source.login)?;
-        let replication = first.with_retries(|client| Ok(info(client, "replication")?))?;
-        if replication.contains_key("master_link_status") {
-            print_line(
-                "WARNING: the source is a replica, and may lack the last writes of its primary. Run `quorate \
-                 compare` with the primary before you start the clients.",
-            );
-        }
-
         self.import_functions(&mut first)?;
         indexes::compare(&mut first, &mut self.target)?;
         if command.users {
             users::import(&mut first, &mut locked(checkpoint))?;
         }
-        Ok(true)
+
+        // This comes last, so that `--finish` after a refusal leaves out no other step.
+        self.has_writes_of_primary(&mut first, activity)
+    }
+
+    /// Fails if the source is a replica that does not catch up with its primary. Returns false if it received
+    /// writes after `activity` was sampled.
+    fn has_writes_of_primary(
+        &mut self,
+        source: &mut Connection,
+        activity: (u64, u64),
+    ) -> anyhow::Result<bool> {
+        let mut replication = || source.with_retries(|client| Ok(info(client, "replication")?));
+        let Some(goal) = Goal::query(self.source_primary.as_ref(), &replication()?)? else {
+            return Ok(true);
+        };
+
+        print_line(format!("the source is a replica: waiting for {}", goal.name()));
+        let deadline = Instant::now() + goal.timeout();
+        while !goal.is_reached_by(&replication()?) {
+            self.lag()?;
+            if self.activity() != activity {
+                return Ok(false);
+            }
+            ensure!(
+                Instant::now() < deadline,
+                "no cut-over: the source is a replica that has not received {}. Repair its link and run the \
+                 same command again, or use --finish to accept a loss of writes",
+                goal.name()
+            );
+        }
+
+        let is_quiet = self.is_quiet(activity)?;
+        if is_quiet && !goal.is_confirmed {
+            print_line(
+                "WARNING: the source is a replica, and without --source-primary a link that delays writes \
+                 cannot be detected. Run `quorate compare` with the primary before you start the clients.",
+            );
+        }
+        Ok(is_quiet)
     }
 
     /// Copies the function libraries, because the full sync may have been made by a run without

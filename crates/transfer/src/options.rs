@@ -47,6 +47,11 @@ pub struct Import {
     #[arg(long)]
     pub(crate) anew: bool,
 
+    /// Continue after a change whose outcome is unknown. First stop the earlier importer, and check that all
+    /// nodes of all regions respond
+    #[arg(long)]
+    pub(crate) nodes_checked: bool,
+
     /// Import a file into a cluster that already has keys. Keys with the same names are replaced
     #[arg(long)]
     pub(crate) merge: bool,
@@ -70,6 +75,11 @@ pub struct Import {
     /// Password of the source, unless its URL has one
     #[arg(long, value_name = "PASSWORD", env = "QUORATE_SOURCE_PASSWORD", hide_env_values = true)]
     pub(crate) source_password: Option<String>,
+
+    /// If the source is a replica: its primary, whose last write it must have before the cut-over. HOST:PORT
+    /// uses the login of the source. Without this option, the cut-over only waits for a heartbeat
+    #[arg(long, value_name = "HOST:PORT|URL", conflicts_with = "finish")]
+    pub(crate) source_primary: Option<String>,
 
     #[command(flatten)]
     pub(crate) login: LoginOptions,
