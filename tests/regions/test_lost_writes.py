@@ -193,6 +193,26 @@ def test_a_conflict_within_a_transaction_is_reported(make_cluster):
     assert west.call("MGET", "state", "balance") == [b"cancelled", b"100"]
 
 
+@pytest.mark.extended
+def test_the_jobs_of_a_queue_wait_for_a_missing_user(make_cluster):
+    (east,), (west,) = start_regions(make_cluster(), 1)
+    confirmed(east, "QADD", "q", "base")
+    west.kill()
+    east.call("ACL", "SETUSER", "app", "on", ">p", "~*", "+@all")
+    with east.connect() as connection:
+        connection.call("AUTH", "app", "p")
+        connection.call("QADD", "q", "INCR n", "CALL", "DELAY", 900_000, "ID", "call")
+    east.call("QADD", "q", "of another user", "ID", "plain")
+    take_over(east, west, "east")
+
+    line = ["replay", *east.folder.glob("lost-writes-*"), "--addr", f"127.0.0.1:{west.port}"]
+    code, text = run(*line, "--overwrite-all")
+    assert code == 1 and "missing user app, so --overwrite does not apply it: create" in text, text
+    code, text = run(*line, "--overwrite", 1)
+    assert code == 0, text
+    assert west.call("QINFO", "q", "ID", "call") and west.call("QINFO", "q", "ID", "plain")
+
+
 def run_application(node, amount):
     """Idioms that read, decide and write."""
     with node.connect() as connection:

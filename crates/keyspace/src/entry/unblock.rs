@@ -305,6 +305,9 @@ impl Keyspace {
         let args = line_of(client);
         let (mut waits_on, ready) = (false, self.blocked.ready_count());
         self.begin_request();
+        if self.observers.journal.is_some() {
+            self.observe_retry(matches!(client.kind, BlockedOn::List | BlockedOn::SortedSet));
+        }
         (self.caller, self.retried) = (client.user, Some(client.id));
         let fate = self.begin_indirect(RequestKind::Blocked, client.user, client.db, &args);
         Replies::reply_to_blocked(replies, self.level(), host, client.id, &mut |reply| {

@@ -7,7 +7,7 @@ use memchr::memmem::find;
 use quorate_resp::{Decoder, Limits};
 
 use super::guard::{FUNCTION_START, SCRIPT_START};
-use super::replay::jobs::ended_jobs;
+use super::replay::jobs::{ended_jobs, owners};
 use super::scripts::{
     CREATE_GROUP, EXECUTE, HAS_ANY, HOLD, IS_AT, IS_NEW_REQUEST, IS_OPEN, KEEP_TTL, MERGE_UNLESS_SKIPPED,
     REPLACE_OR_MERGE, RESUME_TTL, REVIVE, RUN_STEPS, SKIP, STREAM_PRELUDE,
@@ -210,6 +210,10 @@ impl Footprint {
         }
         if let (Change::Restore, [_, key, _, changed, b"MERGE", base, ..]) = (command.effects.change, words) {
             self.ended_jobs.extend(ended_jobs(&(*db, (*key).into()), base, changed)?);
+            self.job_owners.extend(owners(base));
+        }
+        if let (Change::Restore, [_, _, _, payload, ..]) = (command.effects.change, words) {
+            self.job_owners.extend(owners(payload));
         }
 
         match (command.effects.change, words) {
@@ -297,6 +301,7 @@ impl Footprint {
             let queue = (db, (*keys.first()?).into());
             let [changed, base, ..] = args else { return None };
             self.ended_jobs.extend(ended_jobs(&queue, base, changed)?);
+            self.job_owners.extend([base, changed].into_iter().flat_map(|payload| owners(payload)));
 
             let additions = args.iter().skip(3).step_by(2);
             self.needs.extend(additions.filter_map(|word| number::<usize>(word)));

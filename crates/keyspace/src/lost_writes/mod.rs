@@ -135,6 +135,32 @@ struct Boundary {
 /// Where each write of an entry begins. The first is for what precedes the elements.
 struct Boundaries(Vec<Boundary>);
 
+impl Boundaries {
+    /// Makes each command of a blocked client a write of its own, so that the addition that has woken it does
+    /// not depend on what it has read.
+    ///
+    /// A push stays one write with a pop. If only the pop were withheld, a consumed element would return.
+    fn with_retries(self, observations: &[Observation]) -> Vec<Boundary> {
+        let mut all = Vec::new();
+        let mut elements = self.0.into_iter().peekable();
+        while let Some(element) = elements.next() {
+            let end = elements.peek().map_or(observations.len(), |next| next.observations);
+            let retries = (element.observations..end).filter_map(|at| match observations[at] {
+                Observation::Retry { event, pops } => {
+                    Some((Boundary { events: event, observations: at }, pops))
+                }
+                _ => None,
+            });
+
+            all.push(element);
+            if !retries.clone().any(|(_, pops)| pops) {
+                all.extend(retries.map(|(boundary, _)| boundary));
+            }
+        }
+        all
+    }
+}
+
 impl Host for Boundaries {
     fn before(&mut self, _: usize, keyspace: &Keyspace) {
         if let Some(Journal { events, deferred: Some(deferred), .. }) = keyspace.observers.journal.as_deref()
@@ -196,7 +222,7 @@ impl LostWrites {
 
         // Each write is split off the end, so that the others do not move.
         let mut writes = Vec::new();
-        for boundary in boundaries.0.into_iter().rev() {
+        for boundary in boundaries.with_retries(&observations).into_iter().rev() {
             let events = events.split_off(boundary.events.min(events.len()));
             writes.extend(deferred.write_of(events, observations.split_off(boundary.observations)));
         }

@@ -133,7 +133,7 @@ impl DeferredEffects {
                 Observation::OmittedAcknowledgement => {
                     footprint.hazards.insert(Hazard::LacksAcknowledgement);
                 }
-                Observation::Decision => {}
+                Observation::Decision | Observation::Retry { .. } => {}
             }
         }
 
@@ -195,6 +195,15 @@ impl Keyspace {
                 keyspace.observe_read(deferred, watch.db, watch.key);
             }
         });
+    }
+
+    /// Notes that the command of a blocked client is about to run again.
+    #[cold]
+    pub(crate) fn observe_retry(&mut self, pops: bool) {
+        if let Some(Journal { events, deferred: Some(deferred), .. }) = self.observers.journal.as_deref_mut()
+        {
+            deferred.observations.push(Observation::Retry { event: events.len(), pops });
+        }
     }
 
     /// Notes what a command is about to read. Called before each command, also within a script.

@@ -200,3 +200,15 @@ fn a_write_is_withheld_if_it_has_acknowledged_a_job_of_a_capture() {
     assert!(matches!(&withheld[..], [only] if only.contains("lacks its acknowledgement")), "{withheld:?}");
     assert_eq!(integer(&mut target, "EXISTS paid"), 0);
 }
+
+#[test]
+fn an_addition_that_has_woken_a_client_applies_to_a_changed_key() {
+    let lost = "QPOP home:q 80000000 BLOCK 0; QADD home:q a; QADD home:q b";
+    for (mut target, file) in forks("", lost, "QADD home:q newer") {
+        assert_eq!(replay_file(&file, &mut *target, &[false]), [""; 0]);
+        assert!(integer(&mut *target, JOBS) >= 2, "the job b is waiting");
+    }
+
+    let mut fork = Fork::of("", "XREAD BLOCK 0 STREAMS x 0; XADD x 1 f a", "XADD x 2 f newer");
+    assert_eq!((&*fork.read("XLEN x"), fork.has_conflict), (":2", false));
+}

@@ -6,8 +6,8 @@ use std::io;
 use quorate_inject::inject;
 
 use super::{Connection, Options, accepted, conflict, words};
-use crate::lost_writes::contents::MISSING;
-use crate::state::timelines::definitions::{ALIASES, LIBRARY, SETTING, USER};
+use crate::lost_writes::contents::{MISSING, shortened};
+use crate::state::timelines::definitions::{ALIASES, LIBRARY, SETTING, USER, definition_name};
 use crate::state::timelines::footprint::{Base, Footprint};
 
 /// The most characters of a definition that are shown.
@@ -67,6 +67,26 @@ pub(super) fn check(
         overwrite = Overwrite::ByNumber;
     }
     Ok(overwrite)
+}
+
+/// Watches the users of the jobs that a write restores, and returns a reason for each that is missing.
+pub(super) fn missing_owners(
+    cluster: &mut dyn Connection,
+    options: &Options,
+    write: &Footprint,
+) -> io::Result<Vec<String>> {
+    let mut reasons = Vec::new();
+    for user in &write.job_owners {
+        watch(cluster, &options.key_prefix, &definition_name(USER, user))?;
+        if accepted(cluster.send(vec![words(&[b"ACL", b"GETUSER", user])])?.remove(0))?.is_null() {
+            reasons.push(format!(
+                "it has jobs of the missing user {}, so --overwrite does not apply it: create that user or \
+                 apply its lost ACL SETUSER, and run the replay again",
+                shortened(user)
+            ));
+        }
+    }
+    Ok(reasons)
 }
 
 /// Makes the transaction abort if a definition changes from now on. Returns false below cluster version 9.

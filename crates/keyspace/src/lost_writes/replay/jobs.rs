@@ -26,6 +26,15 @@ fn decode(payload: &[u8]) -> Option<Queue> {
     Some(queue.into_queue(&users, 0))
 }
 
+/// The users of the jobs with CALL in a payload, if it is that of a queue.
+pub(in crate::lost_writes) fn owners(payload: &[u8]) -> Vec<Vec<u8>> {
+    let rules = EncodingRules::new([0; 16], |_| None);
+    match rdb::restore_queue(payload, &rules, level::behaviour(level::NEWEST)) {
+        Ok(queue) => queue.owners().iter().flatten().map(|name| name.to_vec()).collect(),
+        Err(_) => Vec::new(),
+    }
+}
+
 /// The jobs that a merge of these payloads ends whatever their due time is. `None` if a payload is invalid.
 pub(in crate::lost_writes) fn ended_jobs(
     queue: &DbKey,

@@ -449,10 +449,14 @@ impl Planner {
             Overwrite::ByNumber => is_named,
             Overwrite::Never => false,
         };
-        if overwrites {
+
+        // No option helps a write that would fail, and no later run would repeat it.
+        let missing_owners = definitions::missing_owners(cluster, &self.options, write)?;
+        if overwrites && missing_owners.is_empty() {
             return Ok(Decision::Apply);
         }
 
+        reasons.extend(missing_owners);
         reasons.extend(jobs::conflicts(cluster, &write.ended_jobs, self.aborts)?);
         if reasons.is_empty() {
             return Ok(Decision::Apply);

@@ -1,7 +1,8 @@
 //! What a lost write has read and written, from which a replay decides whether to apply it (R196). Not
 //! replicated state.
 //!
-//! Lost-writes files store these types as postcard. A change of their fields needs a new annotation prefix.
+//! Lost-writes files store these types as postcard. Once a release has written an annotation prefix, a change
+//! of their fields needs a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -152,6 +153,8 @@ pub struct Footprint {
     pub acknowledged: BTreeSet<DbKey>,
     /// It may give a user a password or a permission.
     pub(crate) grants_access: bool,
+    /// The users that own the jobs with CALL in its payloads. RESTORE fails if one is missing.
+    pub(crate) job_owners: BTreeSet<Vec<u8>>,
 }
 
 impl Footprint {
@@ -196,4 +199,10 @@ pub(crate) enum Observation {
     },
     /// The session, the sequence number and the hash of its ONCE request.
     Request([u64; 3]),
+    /// The command of a blocked client runs again, from this position of the journal on.
+    Retry {
+        event: usize,
+        /// It takes elements from a list or a sorted set.
+        pops: bool,
+    },
 }
