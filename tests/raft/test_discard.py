@@ -255,7 +255,7 @@ def test_a_discard_is_cancelled_by_restarting_without_the_id(make_cluster):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("schedule", [["DELAY", 200], ["EVERY", 200]], ids=["once", "recurring"])
-def test_a_discarded_job_fails_and_does_not_run_again(make_cluster, schedule):
+def test_a_discarded_job_fails_and_pauses_its_queue(make_cluster, schedule):
     cluster = start(make_cluster, CRASHES)
     (node,) = cluster.nodes
     request = crash(cluster, ["QADD", "{fatal-when-served}q", f"INCR {FATAL_WHEN_SERVED}", "CALL", "ID", "j", *schedule])
@@ -264,7 +264,7 @@ def test_a_discarded_job_fails_and_does_not_run_again(make_cluster, schedule):
     restart([node], request)
     assert_serving(cluster, **{FATAL_WHEN_SERVED: None})
     assert "the operator has discarded" in str(node.call("QINFO", "{fatal-when-served}q", "ID", "j"))
-    assert as_map(node.call("QINFO", "{fatal-when-served}q"))["paused"] == (schedule[0] == "EVERY")
+    assert as_map(node.call("QINFO", "{fatal-when-served}q"))["paused"]
     assert FATAL_WHEN_SERVED.encode() in next(node.folder.glob("discarded-*.resp")).read_bytes()
 
 

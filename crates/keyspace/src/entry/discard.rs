@@ -139,16 +139,14 @@ impl Keyspace {
         }
     }
 
-    /// Fails a job as if its command had returned an error.
+    /// Fails a job as if its command had returned an error, and pauses its queue.
     pub(super) fn discard_job(&mut self, db: usize, key: &[u8], job: &Job) {
         let now_ms = self.time_ms();
-        // A recurring job and a compensation survive a failure, and would stop the cluster again at once.
-        let runs_again = !job.schedule.is_empty() || job.is_compensating();
         self.change_queue(db, key, |queue| {
             queue.record_call_result(job.number, now_ms, CallResult::Failed(DISCARDED.text().into()));
-            if runs_again {
-                queue.set_settings(Settings { is_paused: true, ..queue.settings() });
-            }
+            // A similar job, or the next run of this one, would stop the cluster again before the operator
+            // could cancel it.
+            queue.set_settings(Settings { is_paused: true, ..queue.settings() });
         });
     }
 }
