@@ -236,11 +236,45 @@ pub(crate) fn entries_in_flight_do_not_each_get_the_free_memory_of_the_host() {
     assert_eq!(pair.run("SETBIT a 300000000 1"), NO_MEMORY);
     assert_eq!(pair.run("SETBIT a 200000000 1"), "0");
     // The leader has stamped this entry before it applied the last one.
-    assert_eq!(pair.run("SETBIT b 200000000 1"), NO_MEMORY);
+    assert_eq!(pair.run("SETBIT b 240000000 1"), NO_MEMORY);
     assert_eq!(pair.run("DEL a"), "1");
 
     pair.measure_memory(64 * MB);
     assert_eq!(pair.run("SETBIT b 200000000 1"), "0");
+}
+
+#[test]
+fn a_script_behind_a_large_write_gets_the_memory_that_is_left() {
+    let mut pair = Pair::new(&[]);
+    let fill = |name: &str, count: u32| format!("EVAL {}~return~1 0 {count}", FILL.replace("'k'", name));
+    pair.measure_memory(128 * MB);
+    assert_eq!(pair.run("SETBIT a 80000000 1"), "0");
+    assert_eq!(pair.run(&fill("'b'", 60)), "1");
+
+    // This stamp knows of the first write, but not of the script.
+    pair.measure_memory(118 * MB);
+    assert_eq!(pair.run("SETBIT c 320000000 1"), NO_MEMORY);
+    assert_eq!(pair.run(&fill("'c'", 28)), "1");
+    assert_eq!(pair.run("FLUSHALL"), "+OK");
+
+    // No earlier write counts for ever.
+    for _ in 0..2 {
+        pair.measure_memory(128 * MB);
+        pair.run("PING");
+    }
+    assert_eq!(pair.run("SETBIT d 480000000 1"), "0");
+}
+
+#[test]
+fn memory_is_short_before_an_entry_behind_a_large_write_has_less_than_the_least_limit() {
+    let mut pair = Pair::new(&[]);
+    pair.measure_memory(64 * MB);
+    assert_eq!(pair.run("SETBIT a 160000000 1"), "0");
+
+    // The first request takes 13 of the entry's 30 MB, which leaves less than 20 MB.
+    let replies = pair.apply(batch(&["SETBIT b 104000000 1", "SET small 1"]));
+    assert_eq!(replies[0], "0");
+    assert!(replies[1].starts_with("-OOM command not allowed"), "{replies:?}");
 }
 
 #[test]

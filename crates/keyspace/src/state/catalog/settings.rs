@@ -4,7 +4,7 @@ use quorate_data::encodings::EncodingRules;
 use quorate_data::number::parse_i64;
 
 use crate::state::keyspace::Meta;
-use crate::state::requests::memory_stamp::GENERATION_SETTING;
+use crate::state::requests::memory_stamp::{GENERATION_SETTING, InFlight};
 use crate::state::requests::request_limits::Limits;
 use crate::state::sharding::closed_logs::LOG_GENERATION_SETTING;
 use crate::state::storage::evict::EvictionPolicy;
@@ -24,9 +24,12 @@ pub(crate) const SHARD: &str = "shards.number";
 /// Setting: the version at which slots last arrived from another shard.
 pub(crate) const ARRIVED: &str = "shards.arrived";
 
+/// Setting: how many transactions have changed the definitions that all shards share.
+pub(crate) const DEFINITION_CHANGES: &str = "shards.definitions";
+
 /// Whether a new shard gets this setting from shard 0.
 pub(crate) fn is_inherited(name: &str) -> bool {
-    is_common(name.as_bytes()) || name == LOG_GENERATION_SETTING
+    is_common(name.as_bytes()) || name == LOG_GENERATION_SETTING || name == DEFINITION_CHANGES
 }
 
 /// Whether a setting has the same value in all shards.
@@ -49,8 +52,8 @@ pub struct Settings {
     /// `request-memory-max`: the memory that one request may store and build. With 0 it follows from
     /// `maxmemory` and the host.
     pub(crate) request_memory_max: u64,
-    /// Whether [`GENERATION_SETTING`] exists.
-    pub(crate) memory_generation: bool,
+    /// The value of [`GENERATION_SETTING`].
+    pub(crate) in_flight: InFlight,
     /// `user-jobs-max`: how many jobs with CALL one user may have in a shard.
     pub(crate) user_jobs_max: usize,
     /// `maxmemory`, or 0.
@@ -130,7 +133,11 @@ impl Settings {
             script_memory_max: size("script-memory-max"),
             request_steps_max: size("request-steps-max") as u64,
             request_memory_max: size("request-memory-max") as u64,
-            memory_generation: meta.metadata.contains_key(GENERATION_SETTING),
+            in_flight: meta
+                .metadata
+                .get(GENERATION_SETTING)
+                .map(|value| InFlight::parse(value))
+                .unwrap_or_default(),
             user_jobs_max: size("user-jobs-max"),
             maxmemory,
             policy,

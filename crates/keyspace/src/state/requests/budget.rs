@@ -233,10 +233,11 @@ impl Budget {
     }
 
     /// The stored bytes from which memory is short for the rest of the entry. The room for arguments does not
-    /// cover what commands build.
+    /// cover what commands build. Behind large writes, two thirds of their room stay for the last request.
     fn entry_bytes_max(&self) -> u64 {
-        let Limits { bytes, built_bytes, .. } = self.limits;
-        if self.entry.built > built_bytes { built_bytes.min(bytes / 2) } else { bytes / 2 }
+        let Limits { bytes, built_bytes, entry_bytes, .. } = self.limits;
+        let half = (bytes / 2).min(entry_bytes / 3);
+        if self.entry.built > built_bytes { built_bytes.min(half) } else { half }
     }
 
     /// Records temporary memory that a handler has itself kept within the limit.
@@ -297,9 +298,11 @@ impl Budget {
     }
 
     /// The memory limit of the request. It shrinks only after memory has become short, so no entry stores
-    /// more than 1.5 times the limit.
+    /// more than 1.5 times the limit. Behind large writes, it also ends where their room does.
     fn bytes_max(&self) -> u64 {
-        self.limits.bytes.saturating_sub(self.entry.stored.saturating_sub(self.limits.bytes / 2))
+        let Limits { bytes, entry_bytes, .. } = self.limits;
+        let own = bytes.saturating_sub(self.entry.stored.saturating_sub(bytes / 2));
+        own.min(entry_bytes.saturating_sub(self.entry.stored))
     }
 
     /// The budget of a speculative request, as if it were the first of the entry.

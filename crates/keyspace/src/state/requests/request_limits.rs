@@ -16,8 +16,10 @@ const INTERPRETER_BYTES_MIN: u64 = 64 << 20;
 const STORED_PER_PAYLOAD_BYTE: u64 = 16;
 /// Charges of up to this part of the limit are only added up.
 const UNTRACKED_PARTS: u64 = 16;
-/// An outdated stamp allows this part of its allowance.
-const OUTDATED_PARTS: u64 = 16;
+/// An entry gets at least this part of its allowance, whatever the entries before it have stored.
+const LEAST_PARTS: u64 = 16;
+/// An entry that stores more than this part of its allowance is a large write.
+const LARGE_PARTS: u64 = 8;
 
 /// The limits of each request of one entry.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +31,8 @@ pub(crate) struct Limits {
     pub(crate) untracked_bytes: u64,
     /// An entry that builds more than this beyond its arguments may also store only this much.
     pub(crate) built_bytes: u64,
+    /// The bytes that all requests of the entry may store on the host.
+    pub(crate) entry_bytes: u64,
     /// What `bytes` would be without `maxmemory`.
     pub(crate) host_bytes: u64,
     /// The memory of its Lua interpreter, if the host has less than `script-memory-max`.
@@ -41,6 +45,7 @@ impl Limits {
         bytes: u64::MAX,
         untracked_bytes: u64::MAX,
         built_bytes: u64::MAX,
+        entry_bytes: u64::MAX,
         host_bytes: u64::MAX,
         interpreter_bytes: u64::MAX,
     };
@@ -68,7 +73,7 @@ impl Keyspace {
         if free_bytes == u64::MAX || !self.level().charges_commands {
             return MemoryStamp::default();
         }
-        MemoryStamp::new(free_bytes, self.settings.memory_generation)
+        MemoryStamp::new(free_bytes, self.settings.in_flight.generation)
     }
 
     /// The memory limit of a request on this node now. `None` if there is none.
@@ -79,11 +84,19 @@ impl Keyspace {
 
     /// The limits of a read outside the log.
     pub(crate) fn read_limits(&self) -> Limits {
-        self.limits(self.memory_stamp(), 0)
+        self.limits_within(u64::MAX, self.memory_stamp(), 0)
     }
 
     /// The limits for an entry with this stamp and this size.
     pub(crate) fn limits(&self, stamp: MemoryStamp, payload_bytes: u64) -> Limits {
+        // A workspace runs at once, so nothing is in flight before it.
+        let is_fresh = self.access_set.is_some() || is_injected(Bug::OutdatedMemoryStamp);
+        let room = if is_fresh { u64::MAX } else { self.settings.in_flight.room_for(stamp) };
+        self.limits_within(room, stamp, payload_bytes)
+    }
+
+    /// The limits for an entry to which the writes in flight have left `room` bytes.
+    fn limits_within(&self, room: u64, stamp: MemoryStamp, payload_bytes: u64) -> Limits {
         if !self.level().charges_commands {
             return Limits::NONE;
         }
@@ -103,11 +116,10 @@ impl Keyspace {
             limits.lower_to(half.saturating_mul(2), payload_share);
         }
 
-        if let Some(mut allowance) = stamp.allowance() {
-            if self.is_outdated(stamp) {
-                let part = (allowance / OUTDATED_PARTS).max(ALLOWANCE_BYTES_MIN);
-                allowance = allowance.min(part + 2 * payload_bytes);
-            }
+        if let Some(whole) = stamp.allowance() {
+            let least = (whole / LEAST_PARTS).max(ALLOWANCE_BYTES_MIN) + 2 * payload_bytes;
+            let allowance = whole.min(room.max(least));
+            limits.entry_bytes = room.max(least + least / 2);
             limits.lower_to(allowance, 0);
             limits.host_bytes = allowance;
             limits.interpreter_bytes = (allowance / 2).max(INTERPRETER_BYTES_MIN);
@@ -115,22 +127,22 @@ impl Keyspace {
         limits
     }
 
-    /// Whether the leader had not applied the last large write when it measured its memory. A workspace runs
-    /// at once.
-    fn is_outdated(&self, stamp: MemoryStamp) -> bool {
-        stamp.generation() != self.settings.memory_generation
-            && self.access_set.is_none()
-            && !is_injected(Bug::OutdatedMemoryStamp)
+    /// Whether an entry that stores this much lowers the limits of the entries in flight.
+    fn is_large_write(&self, stamp: MemoryStamp, bytes: u64) -> bool {
+        self.access_set.is_none()
+            && stamp.allowance().is_some_and(|allowance| bytes > allowance / LARGE_PARTS)
     }
 
     /// Called at the end of an entry that has stored up to `bytes`. After a large write, the stamps of the
     /// entries in flight are outdated.
     pub(in crate::state) fn outdate_stamps(&mut self, stamp: MemoryStamp, bytes: u64) {
-        let is_large = stamp.allowance().is_some_and(|allowance| bytes > 2 * allowance / OUTDATED_PARTS);
-        // A second flip would make the outdated stamps valid again.
-        if is_large && self.access_set.is_none() && !self.is_outdated(stamp) {
-            let value = (!self.settings.memory_generation).then_some(&b"1"[..]);
-            self.change_separately(|keyspace| _ = keyspace.set_metadata(GENERATION_SETTING, value));
+        let large_bytes = if self.is_large_write(stamp, bytes) { bytes } else { 0 };
+        let in_flight = self.settings.in_flight.after(stamp, large_bytes);
+        if in_flight != self.settings.in_flight && self.access_set.is_none() {
+            let value = in_flight.encode();
+            self.change_separately(|keyspace| {
+                _ = keyspace.set_metadata(GENERATION_SETTING, Some(value.as_bytes()));
+            });
         }
     }
 }
