@@ -9,6 +9,7 @@ from support.backups import run, warnings
 from support.cluster import eventually
 from support.endpoints import http
 from support.injection import require_bug
+from support.shards import groups, wait_groups
 
 # The seconds for which a node runs alone. On a slow machine, a load merely stalls at an earlier step.
 TURN = 0.08
@@ -157,3 +158,43 @@ def test_a_load_above_maxmemory_stops_and_evicts_nothing(waiting, tmp_path):
     waiting.call("CONFIG", "SET", "maxmemory", 0)
     assert load(waiting, chunks) == 1
     assert waiting.call("MGET", "balance", "name") == [b"100", b"first"]
+
+
+@pytest.mark.extended
+def test_a_load_does_not_continue_after_a_group_was_given_up(make_cluster, tmp_path):
+    old = make_cluster(["shards=6", "shard-placement=spread", "shard-groups=2"]).start(1).nodes[0]
+    old.call("MSET", *(word for n in range(100) for word in (n, n)))
+    eventually(lambda: len(groups(old)) == 2 and not old.status()["slots-to-move"], "there are two groups")
+    new, file = make_cluster(), tmp_path / "keys"
+    assert run("backup", "--addr", f"{old.host}:{old.port}", "--to", tmp_path / "backups")[0] == 0
+    assert run("restore", tmp_path / "backups", "--data-dir", new.folder / "node1", "--keys-to", file)[0] == 0
+    old.kill()
+    first = new.add(join=False)
+    wait_started(first)
+    shutil.copy(first.folder / "cluster-secret", new.folder / "cluster-secret")
+    for _ in range(5):
+        wait_started(new.add())
+    new.wait_voters(3)
+    wait_groups(first, 2)
+
+    def send(node, chunks):
+        with node.open_socket(60) as loader:
+            loader.sendall(chunks)
+            return read_replies(loader, chunks)
+
+    chunks = file.read_bytes()
+    all_but_last = chunks[: chunks.rindex(b"*5\r\n$7\r\nQUORATE")]
+    eventually(lambda: send(first, all_but_last) == {b"+OK\r\n"}, "the keys are stored")
+
+    # The node IDs of a restored cluster continue after that of the old node.
+    roles = first.roles()
+    lost = max(groups(first).values(), key=lambda ids: sum(roles[n] == "learner" for n in ids))
+    for n in lost:
+        new.node(n - 1).kill()
+    node = new.running[0]
+    eventually(lambda: node.call("QUORATE", "RECOVER", "ACCEPT-LOSS", *lost, timeout=90) is not None, "it recovers", timeout=180)
+
+    assert all(b"restore again" in reply for reply in send(node, chunks))
+    command = eventually(lambda: re.search(r"QUORATE LOAD \w+ \d+ ABANDON", warnings(node)), "status warns")[0]
+    assert node.call(*command.split()) == "OK"
+    assert 0 < eventually(lambda: node.call("DBSIZE"), "the cluster serves") < 100

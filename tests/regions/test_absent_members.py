@@ -18,7 +18,7 @@ def start_with_witness(cluster):
 
 
 @pytest.mark.parametrize("is_forced", [False, True])
-def test_a_takeover_keeps_the_definitions_that_only_a_third_region_has(region, is_forced):
+def test_a_takeover_keeps_the_definitions_that_only_a_third_region_has(region, is_forced, tmp_path):
     east, west, north = region("east"), region("west"), region("north")
     group(east, west, north)
     east.call("ACL", "SETUSER", "fired", "on", "nopass")
@@ -34,7 +34,17 @@ def test_a_takeover_keeps_the_definitions_that_only_a_third_region_has(region, i
     eventually(lambda: states(west) == {"east": "unreachable", "west": "self", "north": "unreachable"}, "west is alone")
 
     if is_forced:
-        assert "only region north has received" in order(west, "TAKEOVER", "east", "FORCE")
+        reply = order(west, "TAKEOVER", "east", "FORCE")
+        with west.connect(timeout=60) as connection:
+            for change in (["ACL", "SETUSER", "new"], ["CONFIG", "SET", "requirepass", "secret"]):
+                refused(connection, "region north may have later users", *change)
+        assert "cannot change until region north is connected" in reply
+
+        (file := tmp_path / "quorate.conf").write_text("user new on >secret\n")
+        west.terminate()
+        west.args += ["--config", str(file)]
+        west.launch()
+        eventually(lambda: "north may have later users" in str(west.status()), "status warns")
         north.launch()
     else:
         with west.connect(timeout=60) as connection:

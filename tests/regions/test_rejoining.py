@@ -1,7 +1,9 @@
 """An active-active region during and after its JOIN: its partial copy, and the replay of its void writes."""
 
 import asyncio
+import math
 import os
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -10,7 +12,7 @@ from typing import Any
 import pytest
 from link import Link
 from support.active_regions import merge, order, refused
-from support.backups import run
+from support.backups import last_entry, metrics, run, ship
 from support.cluster import eventually
 from support.group_runbooks import at
 
@@ -61,6 +63,30 @@ def test_a_partial_copy_is_not_taken_for_the_database(region: Callable[..., Any]
     order(west, "JOIN", at(east))
     code, text = run("export", tmp_path / "whole.rdb", "--addr", at(west))
     assert code == 0 and f"{KEYS} keys" in text, text
+
+
+def test_no_time_of_a_join_is_reported_as_restorable(region: Callable[..., Any], tmp_path: Path) -> None:
+    east, west = region("east"), region("west")
+    for number in range(KEYS):
+        east.call("SET", f"k{number}", os.urandom(VALUE_BYTES))
+    place = tmp_path / "backups"
+    place.mkdir()
+    west.call("CONFIG", "SET", "backup-to", place)
+    ship(west)
+
+    refused(west, "cannot join", "QUORATE", "REGION", "JOIN", ShortLink(east.port).address)
+    during_ms = time.time() * 1000
+    index = west.digest()[0]
+    eventually(lambda: last_entry(place) >= index, "the partial copy is shipped", timeout=90)
+    eventually(lambda: west.status()["backups-complete-ms"] is None, "no time is restorable")
+    assert math.isnan(metrics(west)["quorate_backups_complete_seconds"])
+
+    order(west, "JOIN", at(east))
+    west.terminate()
+    west.restart()
+    ship(west)
+    assert eventually(lambda: west.status()["backups-since-ms"], "the window is known") > during_ms
+    assert metrics(west)["quorate_backups_since_seconds"] >= during_ms // 1000
 
 
 def test_a_replay_in_the_rejoined_region_can_be_completed_in_another(region: Callable[..., Any]) -> None:

@@ -216,8 +216,10 @@ def test_an_old_copy_of_one_group_cuts_the_other_only_after_a_confirmation(six, 
 
 
 @pytest.mark.extended
-def test_status_warns_that_a_log_without_a_majority_stops_the_backups(six, tmp_path):
+def test_a_log_without_a_majority_raises_a_warning_and_the_other_is_still_backed_up(six, tmp_path):
     log, lost, rest = losable(six)
+    key = keys_outside(rest[0], log)[0]
+    healthy = [six.node(number) for number in groups(rest[0])[3 - log]]
     (tmp_path / "backups").mkdir()
     rest[0].call("CONFIG", "SET", "backup-to", tmp_path / "backups")
     ship(*six.nodes)
@@ -225,6 +227,18 @@ def test_status_warns_that_a_log_without_a_majority_stops_the_backups(six, tmp_p
         node.kill()
     text = f"log {log} does not answer, so the backups"
     eventually(lambda: all(text in warnings(node) for node in rest), "every node warns", timeout=90)
+
+    # A new shipper has to compare the end of each log. The last replica of the lost one confirms it.
+    for node in healthy:
+        node.kill()
+    for node in healthy:
+        node.launch()
+    eventually(lambda: healthy[0].call("DEL", key) is not None, "the other log accepts writes", timeout=90)
+
+    def is_saved():
+        return f" {len(KEYS) - 1} keys" in run("restore", tmp_path / "backups")[1]
+
+    eventually(is_saved, "the write is backed up", timeout=200)
 
 
 @pytest.mark.extended

@@ -12,6 +12,8 @@ use crate::window::RestorableWindow;
 
 /// A shipper that has not finished a round for this long counts as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// A base backup that has not advanced for this long counts as hung.
+const BASE_STALL_TIMEOUT: Duration = Duration::from_mins(15);
 
 /// The kind of a warning. At most one warning of each kind is active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,6 +22,8 @@ pub(crate) enum WarningKind {
     Failure,
     /// A base backup has failed.
     Base,
+    /// A base backup does not advance.
+    HungBase,
     /// The chain is broken, or has another history.
     Chain,
     /// The location cannot be listed.
@@ -57,10 +61,12 @@ pub struct BackupStats {
     pub(crate) saved_at: Option<Instant>,
     /// When `snapshot` last advanced.
     pub(crate) uploaded_at: Option<Instant>,
-    /// An abandoned shipper still waits for the location, so no other one can start.
+    /// Since when base backups have been failing, for a reason that another node may not have.
+    pub(crate) base_failing_since: Option<Instant>,
+    /// An abandoned shipper still waits for the location, so no other one starts yet.
     pub(crate) is_blocked: bool,
     /// When the shipper last began a round. `None` if none runs.
-    active_at: Option<Instant>,
+    pub(crate) active_at: Option<Instant>,
 }
 
 impl BackupStats {
@@ -89,6 +95,11 @@ impl BackupStats {
         self.active_at.filter(|at| at.elapsed() >= STALL_TIMEOUT).map(|_| {
             format!("nothing has been saved to {location} for over a minute: a request has not returned")
         })
+    }
+
+    /// For how long the running base backup has not advanced.
+    pub(crate) fn base_stall(&self) -> Option<Duration> {
+        self.snapshot.and(self.uploaded_at).map(|at| at.elapsed())
     }
 
     /// Forgets what can be restored, and how far the log is shipped.
@@ -147,6 +158,22 @@ impl Progress {
         });
     }
 
+    /// Warns while a base backup hangs, and counts that as one failure.
+    pub(crate) fn watch_base(&self) {
+        const WARNING: &str = "a base backup has not advanced for 15 minutes, and delays the checks and the \
+                               removal of old backups";
+        self.update(|stats| {
+            // The snapshot before the upload reports no progress, and has a timeout of its own.
+            let is_uploading = stats.snapshot != Some((0, 0));
+            if !is_uploading || stats.base_stall().is_none_or(|stall| stall < BASE_STALL_TIMEOUT) {
+                stats.warnings.remove(&WarningKind::HungBase);
+            } else if stats.warnings.insert(WarningKind::HungBase, WARNING.to_owned()).is_none() {
+                tracing::error!("{WARNING}");
+                stats.failures += 1;
+            }
+        });
+    }
+
     /// Records that every write acknowledged before this time can be restored. 0 means that no time is known.
     /// A time after the present, `now_ms`, is from a wrong clock and does not count.
     pub(crate) fn set_complete(&self, ms: u64, now_ms: u64) {
@@ -181,6 +208,7 @@ impl Progress {
             stats.warnings.clear();
             stats.snapshot = None;
             stats.saved_at = None;
+            stats.base_failing_since = None;
             stats.is_blocked = false;
             stats.active_at = None;
         });
@@ -215,6 +243,25 @@ mod tests {
         of_shipper.set_complete(2000, 2000);
         assert_eq!(progress.stats().complete_ms, Some(1000));
         assert!(!progress.is_detached());
+    }
+
+    #[test]
+    fn a_hung_base_backup_warns_until_it_advances_and_counts_once() {
+        let progress = Progress::default();
+        let watch = |seconds: u64, advances: bool| {
+            let _clock = install(Simulated { boot_ns: seconds * 1_000_000_000, wall_ms: 0 });
+            if advances {
+                progress.set_uploaded(seconds, 10_000);
+            }
+            progress.watch_base();
+            (progress.stats().warnings.len(), progress.stats().failures)
+        };
+        assert_eq!(watch(100, true), (0, 0));
+        assert_eq!([999, 1000, 2000].map(|now| watch(now, false)), [(0, 0), (1, 1), (1, 1)]);
+        assert_eq!(watch(2001, true), (0, 1));
+
+        progress.update(|stats| stats.snapshot = Some((0, 0)));
+        assert_eq!(watch(4000, false), (0, 1), "a slow snapshot is no hung upload");
     }
 
     #[test]

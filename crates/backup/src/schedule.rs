@@ -7,7 +7,7 @@
 //!
 //! The shipper runs on a thread of its own. `local_source` carries its requests to the event loop. A call
 //! to a network mount can block that thread forever, so it is abandoned if the location or the shipping node
-//! changes.
+//! changes, and replaced if it hangs for long.
 
 mod local_source;
 mod turn;
@@ -19,7 +19,7 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::ValueEnum;
 use quorate_client::address::redacted;
 use quorate_cluster::config::Config;
@@ -49,6 +49,11 @@ use crate::store::Store;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// After a change of the location or of the shipping node, the old shipper has this long to finish its files.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// A shipper that has begun no round for this long is replaced by a new one.
+const HANG_TIMEOUT: Duration = Duration::from_mins(10);
+/// That timeout doubles up to this many times while the shippers save nothing. So a slow step ends at last,
+/// and a dead mount collects few threads.
+const HANG_DOUBLINGS_MAX: u32 = 7;
 /// How often the status and the log retention are updated.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 /// Backups that lag by more than this raise a warning, even while a request to the store hangs.
@@ -173,6 +178,35 @@ fn status_of(
     (warning, state)
 }
 
+/// Decides when a hung shipper is replaced.
+#[derive(Default)]
+struct Watchdog {
+    doublings: u32,
+    /// When the current shipper last began a round.
+    active_at: Option<Instant>,
+}
+
+impl Watchdog {
+    /// Notes what a shipper has reported. The reports of an abandoned one are discarded.
+    fn observe(&mut self, stats: &BackupStats, started_at: Instant) {
+        self.active_at = stats.active_at.max(Some(started_at));
+        // A shipper that hangs in the round of its first success does not count as working.
+        if stats.saved_at.is_some_and(|at| at >= started_at && Some(at) < stats.active_at) {
+            self.doublings = 0;
+        }
+    }
+
+    /// Whether to replace the shipper now. The next one then gets more time.
+    fn expire(&mut self) -> bool {
+        let timeout = HANG_TIMEOUT * (1_u32 << self.doublings);
+        let is_hung = self.active_at.take_if(|at| at.elapsed() >= timeout).is_some();
+        if is_hung {
+            self.doublings = HANG_DOUBLINGS_MAX.min(self.doublings + 1);
+        }
+        is_hung
+    }
+}
+
 impl Schedule {
     /// Starts the status updates. Returns the node as a source, and the requests that this source makes.
     fn connect(&self, node: &Rc<Node>) -> (LocalSource, mpsc::UnboundedReceiver<Request>) {
@@ -200,7 +234,7 @@ impl Schedule {
             let stats = self.progress.stats();
             let is_enabled = !self.config.backup_to().is_empty();
             self.advance_turn(&mut turn, &stats);
-            self.publish_status(&stats, &turn, is_enabled);
+            self.publish_status(&node, &stats, &turn, is_enabled);
             requested.store(node.base_backup_requested_at().unwrap_or(0), Ordering::Relaxed);
 
             let replicas = node.replicas();
@@ -243,10 +277,10 @@ impl Schedule {
     }
 
     /// Passes the warnings and the restorable window on to the node's health.
-    fn publish_status(&self, stats: &BackupStats, turn: &Turn, is_enabled: bool) {
+    fn publish_status(&self, node: &Node, stats: &BackupStats, turn: &Turn, is_enabled: bool) {
         let now_ms = self.cluster.consensus().clock().now_ms();
         let location = redacted(&self.config.backup_to()).to_string();
-        let (lag_warning, state) = status_of(stats, self.cluster.restorable_from_ms(), now_ms, &location);
+        let (lag_warning, state) = status_of(stats, node.restorable_from_ms(), now_ms, &location);
 
         let mut warnings: Vec<String> = stats.warnings.values().chain(&turn.warning).cloned().collect();
         warnings.extend(lag_warning);
@@ -260,7 +294,7 @@ impl Schedule {
     /// gives it, because the shipping node may be lost too.
     fn silent_log_warning(&self) -> Option<String> {
         let groups = self.cluster.groups();
-        let log = groups.iter().position(|log| log.overdue_read_age(SILENT_LOG_DELAY).is_some())?;
+        let log = groups.iter().position(|log| log.is_silent(SILENT_LOG_DELAY))?;
         self.cluster.can_serve_reads().then(|| {
             format!("log {log} does not answer, so the backups may lack the later writes of all logs")
         })
@@ -273,6 +307,7 @@ impl Schedule {
             if simulated.is_some() { Runtime::Simulated.interval(RETRY_DELAY) } else { RETRY_DELAY };
         let requests = source.requests.clone();
         let mut last_settings = Settings::default();
+        let mut watchdog = Watchdog::default();
         while !requests.is_closed() {
             let settings = Settings::from_config(&self.config);
             if settings.to.is_empty() || !self.is_shipping_node() {
@@ -284,13 +319,14 @@ impl Schedule {
             // What is known of the earlier location or keys does not apply to the new ones.
             if settings != last_settings {
                 last_settings = settings.clone();
+                watchdog = Watchdog::default();
                 self.progress.reset();
             }
             source.policy = settings.policy;
 
             let shipped = match &simulated {
                 Some(location) => self.ship(&settings, source.clone(), Some(location)).await,
-                None => self.ship_on_thread(&settings, source.clone()),
+                None => self.ship_on_thread(&settings, source.clone(), &mut watchdog),
             };
             if let Err(error) = shipped {
                 self.record_failure(&settings, &error);
@@ -329,8 +365,14 @@ impl Schedule {
     }
 
     /// Runs [`Self::ship`] on a new thread, and waits for it. A thread that is no longer wanted and does not
-    /// end is abandoned. In the same location, no other one starts meanwhile, because it would only hang too.
-    fn ship_on_thread(&self, settings: &Settings, source: LocalSource) -> anyhow::Result<()> {
+    /// end is abandoned. In the same location, the next one may hang too, so it waits for the `watchdog`.
+    fn ship_on_thread(
+        &self,
+        settings: &Settings,
+        source: LocalSource,
+        watchdog: &mut Watchdog,
+    ) -> anyhow::Result<()> {
+        let started_at = Instant::now();
         let progress = self.progress.detachable();
         let schedule = Self { progress: progress.clone(), ..self.clone() };
         let own_settings = settings.clone();
@@ -349,6 +391,21 @@ impl Schedule {
                 Ok(outcome) => return outcome,
                 Err(RecvTimeoutError::Disconnected) => bail!("the shipper has crashed"),
                 Err(RecvTimeoutError::Timeout) => {}
+            }
+
+            if !progress.is_detached() {
+                watchdog.observe(&self.progress.stats(), started_at);
+            }
+            if watchdog.expire() {
+                // To the old shipper, the next one is like a successor on another node.
+                progress.detach();
+                self.progress.update(|stats| {
+                    stats.snapshot = None;
+                    stats.is_blocked = false;
+                    stats.active_at = None;
+                });
+                ensure!(!self.may_ship(settings), "a request has not returned, and is abandoned");
+                return Ok(());
             }
 
             let is_same_location = self.config.backup_to().to_string() == settings.to;
@@ -412,12 +469,30 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
+    use quorate_env::clock::{Simulated, install};
+
     use super::*;
 
     #[test]
+    fn a_hung_shipper_is_replaced_and_the_next_gets_longer_unless_it_saves() {
+        let at = |minutes: u64| Instant::from_nanos(minutes * 60_000_000_000);
+        let mut watchdog = Watchdog::default();
+        let mut is_replaced = |started, saved: Option<u64>, now| {
+            let _clock = install(Simulated { boot_ns: at(now).as_nanos(), wall_ms: 0 });
+            let active_at = saved.map(at);
+            let saved_at = saved.map(|minute| at(minute - 1));
+            let stats = BackupStats { saved_at, active_at, ..BackupStats::default() };
+            watchdog.observe(&stats, at(started));
+            watchdog.expire()
+        };
+        assert_eq!([14, 15].map(|now| is_replaced(1, Some(5), now)), [false, true]);
+        assert_eq!([35, 36].map(|now| is_replaced(16, Some(5), now)), [false, true]);
+        assert_eq!([49, 50].map(|now| is_replaced(37, Some(40), now)), [false, true]);
+    }
+
+    #[test]
     fn a_lag_is_reported_even_if_the_saved_time_is_not_restorable() {
-        let mut stats = BackupStats::default();
-        stats.complete_ms = Some(1000);
+        let stats = BackupStats { complete_ms: Some(1000), ..BackupStats::default() };
         let (warning, state) = status_of(&stats, 2000, 2000 + LAG_MAX_MS, "there");
         assert!(warning.is_some_and(|text| text.starts_with("nothing has been saved to there since")));
         assert_eq!(state.complete_ms, None);

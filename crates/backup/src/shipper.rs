@@ -90,6 +90,8 @@ struct ShardCursor {
     last: Option<Position>,
     /// Every write acknowledged before this time is in `entries` or in the location.
     complete_ms: Option<u64>,
+    /// When a read of the log last failed, because the log was silent.
+    unanswered_at: Option<Instant>,
 }
 
 impl ShardCursor {

@@ -58,6 +58,10 @@ pub(crate) trait Source {
     fn caught_up_ms(&mut self, _shard: usize) -> u64 {
         0
     }
+    /// Whether a log has stopped answering the node, as one without a majority does.
+    fn is_silent(&self, _shard: usize) -> bool {
+        false
+    }
     /// Whether the retention policy of the shipper is known to be current. A node that was cut off may have
     /// missed a change.
     fn has_current_policy(&self) -> bool {

@@ -272,7 +272,8 @@ impl Cluster {
     #[must_use]
     pub fn leader_of(&self, shard: &Consensus) -> Option<u64> {
         let age_max = MEMBER_TIMEOUT.max(shard.timing().election.1 * 2);
-        shard.view().leader.filter(|_| shard.read_age().is_none_or(|age| age <= age_max))
+        let is_silent = shard.is_outdated() || shard.read_age().is_some_and(|age| age > age_max);
+        shard.view().leader.filter(|_| !is_silent)
     }
 
     /// The age of this node's last linearizable read in the shard where that is oldest. Shards that are still

@@ -38,6 +38,8 @@ pub struct EncodingRules {
     pub hll_sparse_bytes_max: usize,
     /// RESTORE does not verify the checksum of a payload.
     pub skips_checksums: bool,
+    /// The values to decode were encoded with another hash key, so their elements are in another order.
+    pub rehashes: bool,
     /// The most bytes that RESTORE may unpack from a payload, in addition to its fixed limits.
     pub unpacked_bytes_max: usize,
 }
@@ -80,6 +82,7 @@ impl EncodingRules {
             stream_node_bytes_max: size("stream-node-max-bytes"),
             stream_node_entries_max: size("stream-node-max-entries"),
             hll_sparse_bytes_max: size("hll-sparse-max-bytes"),
+            rehashes: false,
             skips_checksums: false,
             unpacked_bytes_max: usize::MAX,
         }

@@ -126,9 +126,12 @@ pub struct Behaviour {
     pub watches_definitions: bool,
     /// A snapshot has the keyspace versions of forks and of changesets, for the replay of lost writes.
     pub saves_fork_versions: bool,
-    /// A takeover among active-active regions sends only the region table. When off, it also sends the users,
-    /// functions and index definitions of its region, which may be outdated.
+    /// A takeover among active-active regions sends only the region table, and a new primary changes no
+    /// definitions until all members have confirmed it. When off, it also sends the users, functions and
+    /// index definitions of its region, which may be outdated.
     pub takes_over_table_only: bool,
+    /// A region records when its JOIN has ended, so that backups report no earlier time as restorable.
+    pub records_join_time: bool,
     /// Jobs have UIDs, task names, their own limits and traces. Claims can be repeated and started, results
     /// stay for dependents, and transactions can roll back.
     pub identifies_jobs: bool,
@@ -172,8 +175,10 @@ pub struct Behaviour {
     pub checks_table_order: bool,
     /// On every CPU, a script gets the NaNs, remainders and integer conversions of x86-64.
     pub has_portable_numbers: bool,
-    /// Lua hashes every byte of a string, which changes the order of tables with long keys.
-    pub hashes_whole_strings: bool,
+    /// Lua hashes every byte of a string, and mixes the bits of number keys in a large table. That changes
+    /// the order of such tables. Keys that still collide cost steps, and too many of them end all traversals
+    /// of their table.
+    pub bounds_lua_collisions: bool,
     /// A Lua function or operator is charged for the part of a string that it reads, and the charge for a
     /// garbage collection does not make the next one due. When off, some pay for the whole string, and others
     /// for none of it, so that one step can take any time.
@@ -181,6 +186,9 @@ pub struct Behaviour {
     /// The iterators of `string.gmatch` are Lua functions. When off, about 4,000 of them between two garbage
     /// collections fail the script with an internal error.
     pub keeps_iterators_in_lua: bool,
+    /// The functions that a library registers are kept in a Lua table. When off, about 8,000 of them fail
+    /// the load with an internal error.
+    pub keeps_callbacks_in_lua: bool,
     /// The subscribers of a capture get `LOST` for an expiry or an eviction outside the log of its stream.
     pub reports_missed_changes: bool,
     /// A saga step that a worker has claimed and released with `SILENT` is still compensated.
@@ -197,6 +205,10 @@ pub struct Behaviour {
     /// The retry of a ONCE request gets its recorded reply even while memory is short or an origin's queue is
     /// full.
     pub answers_retries_first: bool,
+    /// The logs count the changes of their definitions, which shows whether log 0 has lost one.
+    pub counts_definition_changes: bool,
+    /// A log other than log 0 can be bootstrapped although it has keys.
+    pub bootstraps_with_keys: bool,
 }
 
 impl Behaviour {
@@ -253,6 +265,7 @@ impl Behaviour {
             watches_definitions: level >= 9,
             saves_fork_versions: level >= 9,
             takes_over_table_only: level >= 9,
+            records_join_time: level >= 9,
             identifies_jobs: eight,
             has_module_types: eight,
             follows_rfc_9535: level >= 9,
@@ -269,15 +282,18 @@ impl Behaviour {
             protects_origins: level >= 9,
             checks_table_order: level >= 9,
             has_portable_numbers: level >= 9,
-            hashes_whole_strings: level >= 9,
+            bounds_lua_collisions: level >= 9,
             charges_actual_lua_work: level >= 9,
             keeps_iterators_in_lua: level >= 9,
+            keeps_callbacks_in_lua: level >= 9,
             reports_missed_changes: level >= 9,
             compensates_released_steps: level >= 9,
             checks_job_deadlines: level >= 9,
             pins_grace_period: level >= 9,
             commits_cache_leases: level >= 9,
             answers_retries_first: level >= 9,
+            counts_definition_changes: level >= 9,
+            bootstraps_with_keys: level >= 9,
         }
     }
 }

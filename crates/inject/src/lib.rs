@@ -501,6 +501,8 @@ ExpiryInvalidatedLate,
     ResyncSkipsCaptures,
     /// No node compares the shared state of the logs (R145).
     OutdatedLogUnnoticed,
+    /// A transaction commits although its logs have different definitions (R145).
+    CommitAcrossDefinitions,
     /// A replica keeps serving although a majority has another digest (R146).
     DivergedReplicaServes,
     /// A damaged log is cut if log 0 has a leader, although another log has none (R141).

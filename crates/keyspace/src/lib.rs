@@ -75,7 +75,7 @@ pub const STACK_BYTES: usize = 16 << 20;
 pub const IMPORT_KEY: &[u8] = b"quorate:import";
 
 pub use quorate_data::{error::CommandError, glob, level, number, random::Random, rdb, value::Value};
-pub use quorate_script::{LogLevel, LogLine, embed_lua};
+pub use quorate_script::{LogLevel, LogLine, embed_lua, set_lua_hash_key};
 
 pub use self::command::generic::dump::DumpedKey;
 pub use self::command::invoke::context::{ReadCtx, WriteCtx};
@@ -124,7 +124,9 @@ pub use entry::txn_records::TxnRecord;
 pub use entry::workspace::remote_read::RemoteRead;
 pub use entry::workspace::{BlockedCommand, RunResult, Workspace};
 pub use quorate_memory::{IsSparse, Mover};
-pub use restore::key_chunks::{PENDING_KEYS_SETTING, open_chunk, progress_step, seal_chunk};
+pub use restore::key_chunks::{
+    LOAD_TIMELINE_SETTING, PENDING_KEYS_SETTING, open_chunk, progress_step, seal_chunk,
+};
 pub use state::catalog::search_indexes::{Catalog, UNKNOWN_INDEX};
 pub use state::observers::changed_keys::{ChangeReader, ChangedKey, PendingChanges};
 pub use state::observers::events::{Interest, KeyspaceEvent, NotifyFlags};

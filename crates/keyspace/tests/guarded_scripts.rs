@@ -280,6 +280,27 @@ fn a_result_of_emptied_tables_is_bounded_and_does_not_end_the_process() {
 }
 
 #[test]
+fn the_errors_in_a_result_are_bounded() {
+    let code = "local e, t = {err = 'ERR ' .. ('x'):rep(2^20)}, {} for i = 1, 65 do t[i] = e end return t";
+    let reply = eval(&mut Replica::new(1), code);
+    assert!(reply.starts_with("-ERR the errors in the result are too long"), "{reply:.100}");
+}
+
+#[test]
+fn a_library_can_have_more_functions_than_rust_has_references() {
+    let mut r = Replica::new(1);
+    let code = b"#!lua name=lib
+        for i = 1, 9000 do
+            redis.register_function('f' .. i, function(_, args) return redis.call('ECHO', i + #args) end)
+        end";
+    assert_eq!(r.run_args(0, &[b"FUNCTION", b"LOAD", code]), "\"lib\"");
+    assert_eq!(r.run(0, "FCALL f1 0"), "\"1\"");
+
+    // So many arguments move the call to a dedicated interpreter.
+    assert_eq!(r.run(0, &format!("FCALL f9000 0{}", " a".repeat(30_000))), "\"39000\"");
+}
+
+#[test]
 fn a_long_chunk_name_is_ignored_from_cluster_version_9_on() {
     let code = "return select(2, pcall(loadstring('error(1)', '=' .. ('x'):rep(2000))))";
     let [eight, nine] = [8, 9].map(|level| eval(&mut Replica::at_level(level, 1), code));

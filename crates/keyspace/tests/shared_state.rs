@@ -1,6 +1,10 @@
 //! The comparison and the repair of the state that all logs share, after a log has lost entries.
 
-use quorate_keyspace::{Keyspace, LogDifference, LogStates, ResyncRefusal, SlotMap, TxnId, put_step};
+use std::collections::BTreeMap;
+
+use quorate_keyspace::{
+    Keyspace, LogComparator, LogDifference, LogStates, ResyncRefusal, SlotMap, TxnId, put_step,
+};
 
 use crate::shards::{Shard, drive, steps};
 
@@ -46,6 +50,17 @@ fn resync(logs: &mut [Shard], slot_map: Option<&SlotMap>) {
     logs.iter_mut().zip(all).for_each(|(log, steps)| commit(log, &steps));
 }
 
+fn agree([base, log]: &[Shard; 2]) -> bool {
+    LogComparator::default().agree((0, &base.keyspace), (1, &log.keyspace))
+}
+
+/// The writes of a transaction that has these steps in both logs.
+fn counted(logs: &[Shard], steps: &[u8]) -> BTreeMap<usize, Vec<u8>> {
+    let mut writes = BTreeMap::from([0, 1].map(|log| (log, steps.to_vec())));
+    logs[0].keyspace.count_definition_change(&mut writes);
+    writes
+}
+
 fn is_lost(log: &mut Shard, stream: &str) -> bool {
     log.run(&format!("XSUB {stream} g")).starts_with("-LOST")
 }
@@ -63,11 +78,13 @@ fn a_missing_or_surplus_definition_is_found_and_repaired() {
             let mut logs = logs();
             commit(&mut logs[changed], &change);
             assert_eq!(differences(&logs), [OUTDATED], "{}", change.escape_ascii());
+            assert!(!agree(&logs));
 
             let valid = logs[0].keyspace.shared_state();
             resync(&mut logs, None);
             assert_eq!(differences(&logs), [], "{}", change.escape_ascii());
             assert!(logs[0].keyspace.shared_state() == valid);
+            assert!(agree(&logs));
         }
     }
 }
@@ -144,7 +161,7 @@ fn the_source_keeps_its_keys_if_both_logs_have_lost_a_migration() {
     let moved = SlotMap::parse(b"1 3 0:0 5462:2 s1=1 s1=2").unwrap();
     commit(&mut logs[0], &moved.step());
 
-    let slot_map = states(&logs).recovered_slot_map(&moved, |_| true).unwrap();
+    let slot_map = states(&logs).recovered_slot_map(&moved, |_| true, true).unwrap();
     assert_eq!(slot_map.slots_text(1), "5462-10922");
     assert!(slot_map.epoch() >= moved.after_lost_change().epoch());
 
@@ -154,13 +171,14 @@ fn the_source_keeps_its_keys_if_both_logs_have_lost_a_migration() {
 }
 
 #[test]
-fn a_log_from_before_its_bootstrap_is_refused_only_if_it_has_keys() {
+fn a_log_from_before_its_bootstrap_is_refused_only_if_it_cannot_keep_its_keys() {
     let seen = [Shard::new(0, 2).keyspace.shared_state(), Keyspace::new(16).shared_state()];
     let states = LogStates::from_iter(seen);
     let newest = SlotMap::even(2);
-    assert_eq!(states.recovered_slot_map(&newest, |_| false), Ok(newest.after_lost_change()));
+    assert_eq!(states.recovered_slot_map(&newest, |_| false, false), Ok(newest.after_lost_change()));
+    assert_eq!(states.recovered_slot_map(&newest, |_| true, true), Ok(newest.after_lost_change()));
 
-    let refusal = states.recovered_slot_map(&newest, |_| true).unwrap_err();
+    let refusal = states.recovered_slot_map(&newest, |_| true, false).unwrap_err();
     assert_eq!(refusal, ResyncRefusal::NotBootstrapped(1));
     assert!(refusal.to_string().contains("discards all keys of the log"));
 }
@@ -177,7 +195,103 @@ fn the_definitions_of_an_outdated_log_0_are_not_copied_without_the_operator() {
 }
 
 #[test]
-fn only_a_difference_in_slots_is_a_reason_for_a_recovery() {
+fn only_the_operator_discards_a_definition_that_log_0_has_lost() {
+    let lines = ["ACL SETUSER app on", "\\0directory.set config.maxmemory 1", "FT.CREATE i SCHEMA f TAG"];
+    for change in lines.map(|line| steps(&[line])).into_iter().chain([load("l"), steps(&[CAPTURE_INTO_B])]) {
+        for (changed, repairable) in [(0, vec![1]), (1, vec![])] {
+            let mut logs = logs();
+            let writes = counted(&logs, &change);
+            commit(&mut logs[changed], &writes[&changed]);
+
+            let found = states(&logs).differences();
+            assert_eq!(LogDifference::repairable_logs(&found), repairable, "{}", change.escape_ascii());
+            assert_eq!(LogDifference::warning(&found).unwrap().contains("ACCEPT-LOSS"), changed == 1);
+            let remote = logs[1].keyspace.metadata_only_copy();
+            assert!(!LogComparator::default().agree((0, &logs[0].keyspace), (1, &remote)));
+
+            resync(&mut logs, Some(&SlotMap::even(2).after_lost_change()));
+            assert_eq!(differences(&logs), []);
+        }
+    }
+}
+
+#[test]
+fn a_user_whose_number_log_0_has_given_to_another_is_deleted() {
+    let mut logs = logs();
+    commit(&mut logs[0], &steps(&["ACL SETUSER new on"]));
+    commit(&mut logs[1], &steps(&["ACL SETUSER lost on"]));
+
+    let repair = logs[0].keyspace.resync_steps(&states(&logs), 1, None);
+    assert!(repair.windows(7).any(|word| word == b"DELUSER"));
+    resync(&mut logs, None);
+    assert!(agree(&logs));
+}
+
+#[test]
+fn a_write_to_keys_is_no_change_of_the_definitions() {
+    for line in ["SET k v", "FLUSHALL", "SWAPDB 0 1", "SCRIPT FLUSH", "PUBLISH c m"] {
+        assert_eq!(counted(&logs(), &steps(&[line]))[&1], steps(&[line]), "{line}");
+    }
+}
+
+#[test]
+fn a_flush_that_drops_an_index_is_a_change_of_the_definitions() {
+    for flush in ["FLUSHALL", "FLUSHDB"] {
+        let mut logs = logs();
+        logs.iter_mut().for_each(|log| commit(log, &steps(&["FT.CREATE i SCHEMA f TAG"])));
+
+        let writes = counted(&logs, &steps(&[flush]));
+        commit(&mut logs[1], &writes[&1]);
+        assert!(differences(&logs).contains(&LogDifference::LostDefinitions), "{flush}");
+    }
+}
+
+#[test]
+fn a_library_that_one_log_lacks_can_be_removed() {
+    for removal in ["FUNCTION DELETE l", "FUNCTION FLUSH"] {
+        let mut logs = logs();
+        commit(&mut logs[0], &load("l"));
+        assert!(!agree(&logs));
+
+        logs.iter_mut().for_each(|log| commit(log, &steps(&[removal])));
+        assert!(agree(&logs), "{removal}");
+    }
+}
+
+#[test]
+fn a_log_from_before_its_bootstrap_keeps_its_writes_in_a_recovery() {
+    let mut logs = [Shard::new(0, 2), Shard::unbootstrapped()];
+    commit(&mut logs[0], &steps(&["ACL SETUSER app on"]));
+    // These collections are hash tables.
+    for n in 0..600 {
+        for write in ["SADD {a}set m#", "HSET {a}hash m# #", "ZADD {a}zset # m#", "SET {a}# # PX 9000"] {
+            assert!(!logs[1].run(&write.replace('#', &n.to_string())).starts_with('-'));
+        }
+    }
+    for write in ["QADD {a}queue job", "HPEXPIRE {a}hash 9000 FIELDS 1 m7"] {
+        assert!(!logs[1].run(write).starts_with('-'));
+    }
+    assert!(!agree(&logs));
+
+    let slot_map = states(&logs).recovered_slot_map(&SlotMap::even(2), |_| true, true).unwrap();
+    resync(&mut logs, Some(&slot_map));
+    assert_eq!(differences(&logs), []);
+    assert!(agree(&logs));
+
+    for _ in 0..2 {
+        assert_eq!(logs[1].keyspace.keys(), 604);
+        assert_eq!(logs[1].run("SISMEMBER {a}set m7"), "1");
+        assert_eq!(logs[1].run("HEXISTS {a}hash m7"), "1");
+        assert!(logs[1].run("HPTTL {a}hash FIELDS 1 m7").contains("9000"));
+        assert_eq!(logs[1].run("ZRANK {a}zset m7"), "7");
+        assert_eq!(logs[1].run("PTTL {a}7"), "9000");
+        logs[1].restart_twin();
+    }
+    assert!(logs[1].run("QPOP {a}queue 30000").contains("job"));
+}
+
+#[test]
+fn a_difference_that_repairs_itself_is_no_reason_for_a_recovery() {
     let advises = |difference| LogDifference::warning(&[difference].into()).unwrap().contains("ACCEPT-LOSS");
     assert!(advises(LogDifference::Slots { log: 1, epoch: 0 }) && !advises(OUTDATED));
 }

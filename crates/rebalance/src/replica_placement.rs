@@ -39,8 +39,14 @@ pub(crate) async fn run_placement(node: Rc<Gateway>, has_origins: bool) {
 
         // Until there is room, the logs stay spread, and their replicas are replaced as usual.
         let spreads = is_wanted && !has_origins || shortage.is_some();
+        // A move needs the sizes of all logs. A correction does not, and a forced recovery may depend on it.
+        let knows_sizes = !node.shards.has_outdated_log();
+        let next = || match spreads && !knows_sizes {
+            true => node.cluster.next_correction(),
+            false => node.cluster.next_placement(spreads),
+        };
         while node.leads()
-            && let Some((plan, why)) = node.cluster.next_placement(spreads)
+            && let Some((plan, why)) = next()
             && !node
                 .replica
                 .write_internal(&[b"\0directory.set", PLACEMENT_SETTING.as_bytes(), plan.as_bytes()])

@@ -2,7 +2,7 @@
 //!
 //! Each node compares its views of all logs, so it does not matter how the entries were lost. The leader of
 //! an outdated log gives it the definitions of log 0. A new slot map removes keys, so only the operator
-//! installs one, with `QUORATE RECOVER ACCEPT-LOSS`.
+//! installs one, with `QUORATE RECOVER ACCEPT-LOSS`. The same holds for definitions that log 0 has lost.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -31,7 +31,8 @@ pub async fn resync_shards(node: &Rc<Gateway>) -> Result<Result<(), ResyncRefusa
     let resync = |node: &Gateway, logs: &LogStates, writes: &mut WritesByShard| {
         let newest = node.shards.slot_map();
         let has_keys = |log: usize| node.shards.all()[log].shard_size().keys > 0;
-        logs.recovered_slot_map(&newest, has_keys).map(|slot_map| {
+        let bootstraps_with_keys = node.replica.with_keyspace(|k| k.level().bootstraps_with_keys);
+        logs.recovered_slot_map(&newest, has_keys, bootstraps_with_keys).map(|slot_map| {
             if slot_map != newest.after_lost_change() {
                 tracing::warn!(%slot_map, "both logs of a migration have lost it: the source keeps its keys");
             }
@@ -98,9 +99,9 @@ struct Comparison {
     suspected: BTreeSet<LogDifference>,
     /// The differences that no transaction and no lagging replica explains.
     confirmed: BTreeSet<LogDifference>,
-    /// A repair has committed since the definitions began to differ. If it has not helped, another one would
-    /// only send `LOST` again.
-    has_repaired: bool,
+    /// The logs before the last repair. If it has not helped, another one would only send `LOST` again, until
+    /// the definitions change.
+    before_repair: Option<LogStates>,
 }
 
 impl Comparison {
@@ -135,15 +136,22 @@ impl Comparison {
 
     async fn repair(&mut self, node: &Rc<Gateway>) {
         let logs = LogDifference::repairable_logs(&self.confirmed);
-        self.has_repaired &= !logs.is_empty();
-        if self.has_repaired || !logs.iter().any(|log| node.shards.opened()[*log].leads()) {
+        if logs.is_empty() {
+            self.before_repair = None;
+        }
+        if !logs.iter().any(|log| node.shards.opened()[*log].leads()) {
+            return;
+        }
+
+        let states = states_of(node);
+        if self.before_repair.as_ref().is_some_and(|before| states.has_definitions_of(before)) {
             return;
         }
 
         match resync_definitions(node).await {
             Ok(true) => {
                 tracing::info!(?logs, "these logs now have the shared state of log 0");
-                self.has_repaired = true;
+                self.before_repair = Some(states);
             }
             Ok(false) => clock::sleep(RETRY_PAUSE).await,
             Err(error) => {

@@ -10,6 +10,7 @@ use quorate_cluster::config::{Change, Config};
 use quorate_cluster::{LayoutChange, ShardSizes};
 use quorate_env::timeout;
 use quorate_keyspace::{CommandError, SLOTS, SlotMap, SlotMigration, Weights};
+use quorate_replica::Replica;
 use quorate_txn::Gateway;
 
 use crate::balancer::Measure;
@@ -120,6 +121,7 @@ fn check_layout(
     if !node.cluster.has_placed_logs() {
         return Ok(());
     }
+    check_sizes_known(node)?;
 
     let (logs, target) = after.logs_for(layout.plan.outcome(&layout.slot_map).0);
     let mut slot_map = SlotMap::clone(&node.shards.slot_map());
@@ -184,9 +186,19 @@ pub(crate) fn current_sizes(node: &Gateway) -> ShardSizes {
     ShardSizes { shards, node_capacity: node.config.maxmemory() }
 }
 
+/// An outdated log may be much larger than [`current_sizes`] reports.
+fn check_sizes_known(node: &Gateway) -> Result<(), String> {
+    match node.shards.all().iter().position(Replica::is_outdated) {
+        Some(log) => Err(format!("the size of log {log} is unknown, because it does not answer")),
+        None => Ok(()),
+    }
+}
+
 /// Checks that every node has room for all logs. A parameter from a file or a restore has passed no check
 /// before.
 pub(crate) fn check_everywhere(node: &Gateway) -> Result<(), String> {
+    check_sizes_known(node)?;
+
     let ShardSizes { shards, node_capacity } = current_sizes(node);
     node.cluster.check_room(&LayoutChange {
         spreads: false,
@@ -207,6 +219,9 @@ pub(crate) enum Pause {
 
 /// Checks that up to `bytes` may move between two logs now.
 pub(crate) fn check_chunk(node: &Gateway, (from, to): (usize, usize), bytes: usize) -> Result<(), Pause> {
+    if node.cluster.has_placed_logs() {
+        check_sizes_known(node).map_err(Pause::NoRoom)?;
+    }
     if node.shards.opened()[from].shard_size().keys == 0 {
         return Ok(());
     }

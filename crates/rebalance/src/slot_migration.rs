@@ -98,6 +98,14 @@ fn check_target(node: &Gateway, way: (usize, usize), bytes: usize) -> Result<(),
     checked.or(Err(PAUSED))
 }
 
+/// Fails, with a warning, while one of these logs has other users than log 0.
+fn check_users(node: &Gateway, logs: [usize; 2]) -> Result<(), TxnError> {
+    let Some(log) = logs.into_iter().find(|log| !node.has_common_users([*log])) else { return Ok(()) };
+    let warning = format!("slots do not move while log {log} has other users than log 0");
+    node.cluster.set_process_warning(PAUSE_WARNING, Some(warning));
+    Err(PAUSED)
+}
+
 /// Whether this node is responsible for migrating keys out of `shard`.
 fn migrates_from(node: &Gateway, shard: usize) -> bool {
     let Some(shard) = node.shards.opened().get(shard).filter(|shard| !shard.is_non_hosting()) else {
@@ -224,6 +232,8 @@ async fn advance_migration(node: &Rc<Gateway>, layout: &Layout, of: SlotMigratio
         })
         .await;
     };
+    // Each chunk checks this under its locks, but only after the scan of the whole source.
+    check_users(node, [leg.from, leg.to])?;
     check_target(node, (leg.from, leg.to), room_for_chunk(node, leg.from))?;
 
     let from = &node.shards.opened()[leg.from];
@@ -304,6 +314,7 @@ async fn migrate_chunk(
                 .then_some(())
                 .ok_or(PAUSED)?;
         }
+        check_users(node, [from, to])?;
 
         let all = node.shards.opened();
         let chunk =

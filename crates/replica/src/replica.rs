@@ -829,6 +829,22 @@ impl Replica {
         }
     }
 
+    /// Lets the node serve clients before this replica has caught up. It is [outdated](Self::is_outdated)
+    /// until then.
+    pub fn defer_catch_up(&self) {
+        let consensus = &self.shared.consensus;
+        let last = consensus.log.state(consensus.shard()).last.unwrap_or_default();
+        self.shared.inner.borrow_mut().dispatcher.mute_through(last);
+        consensus.freshness.defer_catch_up();
+    }
+
+    /// Whether the local state may be empty, or older than what this node served before its restart. Clients
+    /// must not read it without a read index. The first linearizable read ends that.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.shared.consensus.is_outdated()
+    }
+
     /// Sends a client's Pub/Sub message to the other nodes. It is delivered at most once, and after the
     /// earlier writes of its connection (R18). The caller delivers it to this node's own clients.
     pub fn publish(&self, publication: &Publication) {

@@ -109,6 +109,60 @@ unsigned int luaG_hash (const char *str, size_t l) {
 }
 
 
+/* digits of pi, until the process gives a key */
+uint64_t luaG_key[4] = {
+  UINT64_C(0x243f6a8885a308d3), UINT64_C(0x13198a2e03707344),
+  UINT64_C(0xa4093822299f31d0), UINT64_C(0x082efa98ec4e6c89)
+};
+
+
+LUA_API void lua_sethashkey (const uint64_t key[4]) {
+  memcpy(luaG_key, key, sizeof(luaG_key));
+}
+
+
+/*
+** The secret hash of a string, for the table of all strings.
+*/
+unsigned int luaG_bucket (lua_State *L, const char *str, size_t l) {
+  uint64_t h = luaG_key[2];
+  uint64_t words[2];
+  size_t left;
+  for (left = l; left > sizeof(words); left -= sizeof(words), str += sizeof(words)) {
+    memcpy(words, str, sizeof(words));
+    h = luaG_fold(words[0] ^ h, words[1] ^ luaG_key[3]);
+  }
+  words[0] = words[1] = 0;
+  memcpy(words, str, left);
+  return luaG_hidden(G(L), luaG_fold(words[0] ^ h, words[1] ^ luaG_key[3]) + l);
+}
+
+
+/*
+** Moves each string to its secret bucket. When that happens depends on earlier
+** runs, so it allocates nothing. No sweep of strings is half done: see lgc.c.
+*/
+void luaG_hidebuckets (lua_State *L) {
+  stringtable *tb = &G(L)->strt;
+  GCObject *all = NULL, *o;
+  int i;
+  for (i = 0; i < tb->size; i++) {
+    while ((o = tb->hash[i]) != NULL) {
+      tb->hash[i] = o->gch.next;
+      o->gch.next = all;
+      all = o;
+    }
+  }
+  while ((o = all) != NULL) {
+    all = o->gch.next;
+    i = lmod(luaG_bucket(L, getstr(rawgco2ts(o)), gco2ts(o)->len), tb->size);
+    o->gch.next = tb->hash[i];
+    tb->hash[i] = o;
+  }
+  G(L)->guarded |= GUARDED_BUCKETS;
+}
+
+
 LUA_API void lua_guardhashes (lua_State *L) {
   G(L)->guarded |= GUARDED_HASHES;
 }
@@ -202,6 +256,13 @@ LUA_API int lua_hadaddresses (const void *t) {
 }
 
 
+LUA_API const char *lua_whyunordered (const void *t) {
+  if (((const Table *)t)->marks & MARK_COLLIDED)
+    return "a table in which more than 1024 keys collide cannot be traversed";
+  return "the order of a table with tables or functions as keys is not the same on every node";
+}
+
+
 LUA_API void lua_guardorder (lua_State *L) {
   G(L)->guarded |= GUARDED_ORDER;
 }
@@ -209,8 +270,7 @@ LUA_API void lua_guardorder (lua_State *L) {
 
 LUA_API void lua_checkorder (lua_State *L, int idx) {
   if ((G(L)->guarded & GUARDED_ORDER) && lua_byaddress(L, idx))
-    luaL_error(L, "the order of a table with tables or functions as keys "
-                  "is not the same on every node");
+    luaL_error(L, "%s", lua_whyunordered(lua_topointer(L, idx)));
 }
 
 
@@ -270,6 +330,28 @@ LUA_API unsigned long lua_toulong (lua_State *L, lua_Number n) {
 
 LUA_API void lua_movecount (lua_State *from, lua_State *to) {
   if (G(from)->guarded) to->hookcount = from->hookcount;
+}
+
+
+LUA_API int lua_longestbucket (lua_State *L) {
+  int i, longest = 0;
+  for (i = 0; i < G(L)->strt.size; i++) {
+    int length = 0;
+    GCObject *o;
+    for (o = G(L)->strt.hash[i]; o != NULL; o = o->gch.next) length++;
+    if (length > longest) longest = length;
+  }
+  return longest;
+}
+
+
+LUA_API int lua_getcount (lua_State *L) {
+  return L->hookcount;
+}
+
+
+LUA_API void lua_setcount (lua_State *L, int count) {
+  L->hookcount = count;
 }
 
 

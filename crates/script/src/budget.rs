@@ -84,6 +84,8 @@ pub struct SharedState {
     pub(crate) random: RefCell<Drand48>,
     /// The functions that the library being loaded has registered.
     pub(crate) registered: RefCell<Vec<RegisteredFunction>>,
+    /// Their callbacks by name, from cluster version 9 on.
+    pub(super) callbacks: RefCell<Option<mlua::Table>>,
     /// The lines that the script has passed to `redis.log`.
     pub(crate) lines: RefCell<LogBuffer>,
 }
@@ -125,6 +127,7 @@ impl SharedState {
             loading: Cell::default(),
             random: RefCell::default(),
             registered: RefCell::default(),
+            callbacks: RefCell::default(),
             lines: RefCell::default(),
         }
     }
@@ -244,6 +247,7 @@ impl SharedState {
         self.loading.set(false);
         *self.random.borrow_mut() = Drand48::new(seed);
         self.registered.borrow_mut().clear();
+        self.callbacks.take();
         self.lines.borrow_mut().clear();
     }
 }

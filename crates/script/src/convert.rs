@@ -6,7 +6,7 @@ use quorate_data::number::parse_i64;
 use quorate_resp::{Value as Resp, ValueDecoder, ValueError, ValueLimits};
 
 use crate::budget::SharedState;
-use crate::fast_path::{has_had_address_keys, table_slots};
+use crate::fast_path::{has_had_address_keys, table_slots, why_unordered};
 
 /// Creates an error table, as `redis.pcall` and `redis.error_reply` return it.
 pub(super) fn error_table(lua: &Lua, text: &str) -> mlua::Result<Table> {
@@ -159,12 +159,9 @@ fn sequence(lua: &Lua, items: &[Resp], resp3: bool) -> mlua::Result<Table> {
 ///
 /// # Errors
 /// If a key is hashed by its address: a table, function, thread or userdata. From cluster version 9 on, also
-/// if the table once had such a key.
+/// if the table once had such a key, or too many keys that collide.
 pub fn ordered_len(table: &Table, level: &Behaviour) -> mlua::Result<usize> {
-    let unordered = || {
-        let text = "the order of a table with tables or functions as keys is not the same on every node";
-        Error::RuntimeError(text.to_owned())
-    };
+    let unordered = || Error::RuntimeError(why_unordered(table));
     if level.checks_table_order && has_had_address_keys(table) {
         return Err(unordered());
     }

@@ -17,8 +17,9 @@ mod entry;
 
 use std::any::Any;
 use std::cell::Cell;
-use std::ffi::{c_int, c_void};
+use std::ffi::{CStr, c_char, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Once;
 
 use mlua::{Function, Lua, Table, ffi, lua_CFunction, lua_State};
 use quorate_data::number::parse_i64;
@@ -47,12 +48,19 @@ unsafe extern "C" {
     fn lua_metweak(state: *mut lua_State) -> c_int;
     fn lua_hashashpart(table: *const c_void) -> c_int;
     fn lua_hadaddresses(table: *const c_void) -> c_int;
+    fn lua_whyunordered(table: *const c_void) -> *const c_char;
+    fn lua_sethashkey(key: *const u64);
+    fn lua_getcount(state: *mut lua_State) -> c_int;
+    fn lua_setcount(state: *mut lua_State, count: c_int);
     fn lua_guardorder(state: *mut lua_State);
     fn lua_guardnumbers(state: *mut lua_State);
     fn lua_guardhashes(state: *mut lua_State);
     fn lua_guardwork(state: *mut lua_State);
     fn lua_tableslots(table: *const c_void) -> usize;
 }
+
+/// Completed once the key of Lua's secret hashes can no longer change.
+static HASH_KEY: Once = Once::new();
 
 /// A command that a fast path has executed, and that the general function must complete.
 #[derive(Debug)]
@@ -69,10 +77,17 @@ pub fn is_array(table: &Table) -> bool {
     unsafe { lua_hashashpart(table.to_pointer()) == 0 }
 }
 
-/// Whether a table has or has had a key that is hashed by its address. Such a key displaces the others.
+/// Whether a table has or has had a key that is hashed by its address. Such a key displaces the others. A
+/// table with too many colliding keys hashes its strings that way.
 pub(super) fn has_had_address_keys(table: &Table) -> bool {
     // SAFETY: the pointer is that of a table, which `table` keeps alive.
     unsafe { lua_hadaddresses(table.to_pointer()) != 0 }
+}
+
+/// The error for a traversal of a table whose order differs between nodes.
+pub(super) fn why_unordered(table: &Table) -> String {
+    // SAFETY: `table` keeps the table alive, and the C function returns a string literal.
+    unsafe { CStr::from_ptr(lua_whyunordered(table.to_pointer())) }.to_string_lossy().into_owned()
 }
 
 /// The slots that a traversal of a table passes, including the empty ones. Their number differs between nodes
@@ -95,8 +110,17 @@ pub(super) fn guard_numbers(lua: &Lua) -> mlua::Result<()> {
     unsafe { lua.exec_raw((), |state| lua_guardnumbers(state)) }
 }
 
-/// Makes Lua hash every byte of a string. Call it before the interpreter has any string of 32 bytes or more.
+/// Gives Lua the random key of the hashes that scripts must not be able to predict. No result depends on it.
+/// It has no effect once an interpreter has used those hashes.
+pub fn set_lua_hash_key(key: [u64; 4]) {
+    // SAFETY: the C function copies four words. No interpreter reads them before `HASH_KEY` is completed.
+    HASH_KEY.call_once(|| unsafe { lua_sethashkey(key.as_ptr()) });
+}
+
+/// Bounds the collisions in Lua's hash tables. Call it before the interpreter has any string of 32 bytes or
+/// more.
 pub(super) fn guard_hashes(lua: &Lua) -> mlua::Result<()> {
+    HASH_KEY.call_once(|| {});
     // SAFETY: the C function only sets a field of the global state.
     unsafe { lua.exec_raw((), |state| lua_guardhashes(state)) }
 }
@@ -243,10 +267,12 @@ fn try_call(stack: &Stack, running: Running<'_>) -> Option<()> {
 fn try_unpack(stack: &Stack, Running { lua, shared, limit, .. }: Running<'_>) -> Option<()> {
     let data = stack.string(1).filter(|data| stack.arguments == 1 && data.len() <= INPUT_BYTES_MAX)?;
     let (mut tokens, mut values) = (Tokens(data), 0);
-    limit.lifted(lua, || Ok(stack.push_unpacked(&mut tokens, &mut values, 0))).ok()??;
-    let steps = cmsgpack::steps_of_input(data) + values * cmsgpack::VALUE_STEPS;
-    shared.count_unprotected(stack.operations.get());
-    (tokens.0.is_empty() && !limit.is_exceeded(lua) && shared.try_charge(steps)).then_some(())
+    stack.owing_only_on_success(|| {
+        limit.lifted(lua, || Ok(stack.push_unpacked(&mut tokens, &mut values, 0))).ok()??;
+        let steps = cmsgpack::steps_of_input(data) + values * cmsgpack::VALUE_STEPS;
+        shared.count_unprotected(stack.operations.get());
+        (tokens.0.is_empty() && !limit.is_exceeded(lua) && shared.try_charge(steps)).then_some(())
+    })
 }
 
 /// The stack of a thread, with the number of values that were on it at first. Pushing a string or a table
@@ -271,6 +297,20 @@ impl Stack {
     fn restore(&self) {
         // SAFETY: the stack has had that height.
         unsafe { ffi::lua_settop(self.state, self.arguments) }
+    }
+
+    /// Forgets the steps that a failed `attempt` owes for colliding keys. The general function stores those
+    /// keys again, and owes the same steps.
+    #[inline]
+    fn owing_only_on_success(&self, attempt: impl FnOnce() -> Option<()>) -> Option<()> {
+        // SAFETY: it only reads a field of the thread.
+        let count = unsafe { lua_getcount(self.state) };
+        let result = attempt();
+        if result.is_none() {
+            // SAFETY: it only sets that field.
+            unsafe { lua_setcount(self.state, count) }
+        }
+        result
     }
 
     /// A value, if it is a string. Its bytes are valid while it stays on the stack.

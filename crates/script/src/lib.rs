@@ -54,7 +54,7 @@ pub use self::{
     calls::put_oversized_reply,
     convert::ordered_len,
     errors::{ScriptError, ScriptValue},
-    fast_path::{is_array, table_slots},
+    fast_path::{is_array, set_lua_hash_key, table_slots},
     function_libraries::Libraries,
     interpreter::{Code, Interpreter, Invocation},
     log::LogBuffer,

@@ -30,8 +30,8 @@ pub struct RegisteredFunction {
     pub description: Option<String>,
     /// The declared flags, in the order given.
     pub flags: Vec<String>,
-    /// The function itself.
-    pub callback: Function,
+    /// The function itself, unless it is in `SharedState::callbacks`.
+    pub(super) callback: Option<Function>,
 }
 
 /// The fixed cost of a command call in steps. The sizes of its arguments and its reply are charged in
@@ -73,7 +73,7 @@ pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, limit: MemoryLimit) -> 
     let state = shared.clone();
     redis.set("setresp", function(lua, move |_, args: MultiValue| set_resp(&args, &state))?)?;
     let state = shared.clone();
-    redis.set("register_function", function(lua, move |_, args: MultiValue| register(args, &state))?)?;
+    redis.set("register_function", function(lua, move |lua, args| register(lua, args, &state))?)?;
     add_calls(lua, &redis, shared, limit)?;
     Ok(redis)
 }
@@ -346,20 +346,26 @@ fn one_string(args: &MultiValue) -> Option<Vec<u8>> {
 }
 
 /// `redis.register_function(name, callback)`, or with one table of named arguments.
-fn register(args: MultiValue, shared: &SharedState) -> mlua::Result<()> {
+fn register(lua: &Lua, args: MultiValue, shared: &SharedState) -> mlua::Result<()> {
     let raise = |text: &str| Err(CallError::raise(format!("ERR {text}")));
     if !shared.loading.get() {
         return raise("redis.register_function can only be called on FUNCTION LOAD command");
     }
     let mut args = args.into_iter();
-    let function = match (args.next(), args.next(), args.next()) {
+    let mut function = match (args.next(), args.next(), args.next()) {
+        // The order of the arguments decides which of their errors is reported.
+        (Some(Value::Table(named)), None, None)
+            if shared.level.checks_table_order && super::fast_path::has_had_address_keys(&named) =>
+        {
+            return raise(&super::fast_path::why_unordered(&named));
+        }
         (Some(Value::Table(named)), None, None) => match named_arguments(&named)? {
             Ok(function) => function,
             Err(text) => return raise(text),
         },
         (Some(Value::String(name)), Some(Value::Function(callback)), None) => {
             let name = name.to_string_lossy();
-            RegisteredFunction { name, description: None, flags: Vec::new(), callback }
+            RegisteredFunction { name, description: None, flags: Vec::new(), callback: Some(callback) }
         }
         (Some(Value::String(_)), Some(_), None) => {
             return raise("second argument to redis.register_function must be a function");
@@ -387,11 +393,17 @@ fn register(args: MultiValue, shared: &SharedState) -> mlua::Result<()> {
              character long",
         );
     }
-    let mut registered = shared.registered.borrow_mut();
-    if registered.iter().any(|other| other.name.eq_ignore_ascii_case(&function.name)) {
+    if shared.registered.borrow().iter().any(|other| other.name.eq_ignore_ascii_case(&function.name)) {
         return raise("Function already exists in the library");
     }
-    registered.push(function);
+
+    // Rust can refer to only about 8,000 Lua values at a time.
+    if shared.level.keeps_callbacks_in_lua {
+        let callbacks = shared.callbacks.take().map_or_else(|| lua.create_table(), Ok)?;
+        shared.callbacks.replace(Some(callbacks.clone()));
+        callbacks.raw_set(function.name.as_str(), function.callback.take())?;
+    }
+    shared.registered.borrow_mut().push(function);
     Ok(())
 }
 
@@ -439,5 +451,5 @@ fn named_arguments(named: &Table) -> mlua::Result<Result<RegisteredFunction, &'s
     let Some(callback) = callback else {
         return Ok(Err("redis.register_function must get a callback argument"));
     };
-    Ok(Ok(RegisteredFunction { name, description, flags, callback }))
+    Ok(Ok(RegisteredFunction { name, description, flags, callback: Some(callback) }))
 }

@@ -303,7 +303,7 @@ impl Vm {
     fn try_new(is_shared: bool, memory: usize, level: &'static Behaviour) -> mlua::Result<Self> {
         let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
-        if level.hashes_whole_strings {
+        if level.bounds_lua_collisions {
             super::fast_path::guard_hashes(&lua)?;
         }
         let shared = Rc::new(SharedState::new(is_shared, level));
@@ -418,13 +418,9 @@ impl Vm {
             return Ok(loaded.into());
         }
         let function = self.registered().into_iter().find(|function| function.name == name);
-        let function = function.ok_or_else(|| CallError::raise("ERR Function not found".to_owned()))?;
-        self.call.call(
-            (&self.lua, self.limit),
-            self.main_thread.as_mut(),
-            &function.callback,
-            &Words { keys, args },
-        )
+        let callback = function.and_then(|function| function.callback);
+        let callback = callback.ok_or_else(|| CallError::raise("ERR Function not found".to_owned()))?;
+        self.call.call((&self.lua, self.limit), self.main_thread.as_mut(), &callback, &Words { keys, args })
     }
 
     /// Calls a library function. The library is loaded once for all its functions, and again only after a
@@ -445,9 +441,11 @@ impl Vm {
             if !loaded.0 {
                 return Ok(loaded.into());
             }
-            let functions = self.lua.create_table()?;
+            let functions = self.shared.callbacks.take().map_or_else(|| self.lua.create_table(), Ok)?;
             for function in self.registered() {
-                functions.raw_set(function.name, function.callback)?;
+                if let Some(callback) = function.callback {
+                    functions.raw_set(function.name, callback)?;
+                }
             }
             guard.call::<bool>("settle")?;
             self.loaded.insert(library, functions);
@@ -747,6 +745,21 @@ mod tests {
         let orders = |level| result(&mut Vm::shared(behaviour(level)), source).0;
         let number = |n| format!("{:?}", ScriptValue::Lua(&Value::Number(n)));
         assert_eq!([orders(8), orders(9)], [number(1.0), number(20.0)]);
+    }
+
+    /// With Lua's own hash, these keys would share one chain in a table of 1,024 slots. `pairs` shows it: a
+    /// chain takes the free slots in turn, so most keys follow their successor.
+    #[test]
+    fn number_keys_with_a_common_factor_do_not_collide_in_a_large_table() {
+        let source = "local t, last, neighbors = {}, 0, 0
+            for i = 1, 1000 do t[(1026 + i) * 1023] = i end
+            for _, i in pairs(t) do
+                if math.abs(i - last) == 1 then neighbors = neighbors + 1 end
+                last = i
+            end
+            return neighbors > 400";
+        let collides = |level| result(&mut Vm::shared(behaviour(level)), source).0.contains("true");
+        assert_eq!([collides(8), collides(9)], [true, false]);
     }
 
     /// These bytes count towards `script-memory-max`, so they decide whether a script succeeds. A change of

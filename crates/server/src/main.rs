@@ -25,6 +25,7 @@ use anyhow::Context;
 use clap::Parser;
 use quorate_backup::{recover, restore};
 use quorate_client::address;
+use quorate_env::{Random, real::RealRandom};
 use quorate_local::{demo, dev, parent};
 use quorate_replica::Contradicted;
 
@@ -42,6 +43,7 @@ const EXIT_REMOVED: u8 = 3;
 
 fn main() -> ExitCode {
     panics::install();
+    quorate_keyspace::set_lua_hash_key(std::array::from_fn(|_| RealRandom.next_u64()));
     let result = match parse().command {
         Command::Server(command) => server(&command).map(|()| ExitCode::SUCCESS),
         Command::Proxy(command) => proxy::run(&command).map(|()| ExitCode::SUCCESS),

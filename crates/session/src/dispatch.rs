@@ -723,7 +723,8 @@ impl State {
                 && self.node.shards.all()[shard].lags_behind_messages()
                 && !is_injected(Bug::LocalReadBehindMessage)
         };
-        if self.reads_locally(command, args) && !is_locked() && !lags() {
+        let is_outdated = || self.node.shards.all()[shard].is_outdated();
+        if self.reads_locally(command, args) && !is_outdated() && !is_locked() && !lags() {
             c.in_flight.shard.set(shard);
             return self.read_locally(command, args);
         }

@@ -339,7 +339,7 @@ fn options_of(shard: usize, mut options: Options, shards: &Rc<Shards>) -> Option
 
 /// Catches up with the log, and completes the startup steps that must precede the first client command.
 async fn become_ready(node: Rc<Node>, on_ready: OnReady) {
-    node.shards.catch_up().await;
+    node.shards.catch_up(|log| node.lacks_quorum(log)).await;
     if !node.is_witness {
         quorate_txn::spawn_tasks(&node.gateway);
         quorate_rebalance::spawn_tasks(&node.gateway, node.origins.is_some());

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, inject, is_injected};
+use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{
     AllKeys, BlockedCommand, COPIES_TOO_LARGE, CommandError, Element, RunResult, ShardSet, UnblockReason,
@@ -30,6 +31,8 @@ const DISCOVERIES_MAX: usize = 4;
 const BACKOFF_US_MIN: u64 = 200;
 /// The backoff doubles with each conflict, up to about this many microseconds.
 const BACKOFF_US_MAX: u64 = 5_000;
+/// The pause of a transaction that waits for the repair of a shard, which takes seconds.
+const OUTDATED_PAUSE: Duration = Duration::from_millis(100);
 
 /// Executes a request and replies to its client. A command that blocks is executed again whenever its keys
 /// may serve it.
@@ -150,6 +153,10 @@ async fn run_with_retries(
                 };
                 end_wait(request, reason);
             }
+            Err(TxnError::Retry(Failure::Outdated)) => {
+                clock::sleep(OUTDATED_PAUSE).await;
+                continue;
+            }
             Err(TxnError::Retry(_)) => {
                 // Without jitter, two conflicting transactions would conflict again.
                 clock::sleep(Duration::from_micros(backoff_us / 2 + node.random() % backoff_us)).await;
@@ -203,6 +210,33 @@ fn changes_shared_state(request: &Request) -> bool {
         && !element.lines().any(|args| has_props(args[0], Props::SCRIPT_CACHE))
 }
 
+/// Whether a request may commit while the definitions of the shards differ. The repair or the recovery may
+/// depend on such a request.
+fn ignores_outdated_shards(request: &Request) -> bool {
+    let is_open = request.node.replica.with_keyspace(|k| k.users().allows_anonymous());
+    request.elements().all(|element| {
+        // A starting node does not become ready before it has set its password on a cluster without one.
+        let sets_password = is_open && matches!(element, Element::Command { user: NODE_USER, .. });
+
+        element.lines().all(|args| {
+            // A node may store settings before it becomes ready, and those depend on no definition.
+            let is_setting = args[0].starts_with(b"\0directory.");
+            // The repair cannot copy a library that no longer loads.
+            let removes_library =
+                is_subcommand(args, b"function", b"delete") || is_subcommand(args, b"function", b"flush");
+            // A new user could get the number of one that log 0 has lost, and its rights in other logs.
+            let sets_default_user =
+                is_subcommand(args, b"acl", b"setuser") && matches!(args, [_, _, b"default", ..]);
+            is_setting || removes_library || (sets_password && sets_default_user)
+        })
+    })
+}
+
+fn is_subcommand(args: &[&[u8]], command: &[u8], subcommand: &[u8]) -> bool {
+    let [first, second, ..] = args else { return false };
+    first.eq_ignore_ascii_case(command) && second.eq_ignore_ascii_case(subcommand)
+}
+
 /// The locks that a transaction is known to need. The next attempt requests all of them at once.
 struct LockSet {
     keys: Keys,
@@ -239,7 +273,7 @@ async fn attempt(
     txn: &mut Attempt,
     needs: &mut LockSet,
 ) -> Result<Option<BlockedCommand>, TxnError> {
-    let Execution { replies, ran, time_ms } = lock_and_execute(request, txn, needs).await?;
+    let Execution { replies, mut ran, time_ms } = lock_and_execute(request, txn, needs).await?;
     debug_assert!(
         ran.steps.keys().all(|shard| txn.shards.contains(shard)),
         "a transaction writes only to shards in which it has locks"
@@ -249,6 +283,14 @@ async fn attempt(
         // Nothing to commit. The transaction takes effect at an instant when it held all its locks.
         request.with_timeout(txn.confirm_locks()).await.map_err(TxnError::Failed)??;
     } else {
+        if !txn.has_common_definitions() {
+            if !ignores_outdated_shards(request) {
+                return Err(TxnError::Retry(Failure::Outdated));
+            }
+        } else if needs.all.is_some() {
+            request.node.replica.with_keyspace(|k| k.count_definition_change(&mut ran.steps));
+        }
+
         // The commit has its own timeout. Cutting it short would report UNKNOWN for an outcome that is about
         // to be known.
         let commits = txn.commit(time_ms, ran.steps).await?;

@@ -7,7 +7,7 @@ use std::rc::{Rc, Weak};
 use quorate_cluster::Cluster;
 use quorate_cluster::config::Config;
 use quorate_cluster::shards::local::Shards;
-use quorate_keyspace::{Reported, TxnId, Usage, Workspace};
+use quorate_keyspace::{LogComparator, Reported, TxnId, Usage, Workspace};
 use quorate_replica::{Client, Replica};
 
 use crate::{blocking, lock_queue, shared_locks};
@@ -101,6 +101,17 @@ impl Gateway {
         let identity = self.replica.consensus().identity();
         TxnId { node: identity.node_id(), start: identity.start(), n }
     }
+
+    /// Whether these logs have the users of log 0, so that queues may arrive in them. A log removes the jobs
+    /// of a user that it lacks (R145). The answer stays true only under a lock in each, and in log 0.
+    pub fn has_common_users(&self, logs: impl IntoIterator<Item = usize>) -> bool {
+        let users_of = |log: usize| self.shards.opened()[log].with_keyspace(|k| k.users().clone());
+        let valid = users_of(0);
+
+        // Before that cluster version, nothing would repair a difference.
+        let can_repair = self.replica.with_keyspace(|k| k.level().scales_out);
+        !can_repair || logs.into_iter().all(|log| users_of(log) == valid)
+    }
 }
 
 /// State shared by the cross-shard transactions of a node: the workspace, the lock queue, the blocked clients
@@ -108,6 +119,7 @@ impl Gateway {
 #[derive(Default)]
 pub struct TxnState {
     pub(crate) workspace: RefCell<Workspace>,
+    pub(crate) comparator: RefCell<LogComparator>,
     pub(crate) lock_queue: lock_queue::LockQueue,
     pub(crate) blocked_clients: blocking::BlockedClients,
     pub(crate) pipelines: shared_locks::PipelineQueue,

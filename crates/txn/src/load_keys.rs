@@ -6,6 +6,9 @@
 //!
 //! The transaction checks and advances that number under a lock. If it stalls and loses the lock to another
 //! load, it cannot commit (R25).
+//!
+//! A forced recovery may drop stored chunks from one log and keep their number in log 0. So a load continues
+//! only on the timeline on which it has begun.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -14,7 +17,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_keyspace::{CommandError, EvictionPolicy, PENDING_KEYS_SETTING, open_chunk, progress_step};
+use quorate_keyspace::{
+    CommandError, EvictionPolicy, LOAD_TIMELINE_SETTING, PENDING_KEYS_SETTING, open_chunk, progress_step,
+};
+use quorate_replica::Failure;
 
 use crate::gateway::Gateway;
 use crate::read::read_barrier;
@@ -34,6 +40,10 @@ const DAMAGED: CommandError =
     CommandError::fixed("ERR the chunk is damaged: copy the file again, and repeat the load");
 const AFTER_FAILURE: CommandError =
     CommandError::fixed("ERR an earlier chunk is missing: repeat the load, which continues there");
+const AFTER_RECOVERY: CommandError = CommandError::fixed(
+    "ERR a recovery or takeover during the load may have lost loaded keys: restore again, with a new data \
+     directory and a new file",
+);
 
 /// Stores chunk `number` of the restore with this ID.
 pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8]) -> Result<(), CommandError> {
@@ -42,6 +52,11 @@ pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8])
     let abandons = chunk.eq_ignore_ascii_case(ABANDON);
     loop {
         let next = next_chunk(node, id).await?;
+        let timeline = node.cluster.consensus().identity().backup_cluster();
+        if !abandons && has_begun_elsewhere(node, &timeline) {
+            return Err(AFTER_RECOVERY);
+        }
+
         let steps = match number.cmp(&next) {
             _ if abandons => Vec::new(),
             // An earlier load has stored this chunk.
@@ -56,7 +71,7 @@ pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8])
         }
 
         let mut txn = Attempt::new(node, age_ms);
-        let outcome = store(node, &mut txn, id, next, &steps).await;
+        let outcome = store(node, &mut txn, id, next, &timeline, &steps).await;
         txn.release(&outcome);
 
         match outcome {
@@ -78,6 +93,13 @@ pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8])
             }
         }
     }
+}
+
+/// Whether earlier chunks were stored on another timeline than this one, or in another cluster.
+fn has_begun_elsewhere(node: &Gateway, timeline: &str) -> bool {
+    node.replica.with_keyspace(|k| {
+        k.metadata().get(LOAD_TIMELINE_SETTING).is_some_and(|begun| begun != timeline.as_bytes())
+    })
 }
 
 /// Whether a log is above `maxmemory` under a policy that evicts.
@@ -105,6 +127,7 @@ async fn store(
     txn: &mut Attempt,
     id: &[u8],
     number: u64,
+    timeline: &str,
     steps: &[(&[u8], &[u8])],
 ) -> Result<(), TxnError> {
     // Another load may have stored the chunk before this one has the lock.
@@ -127,9 +150,13 @@ async fn store(
 
     // The progress commits with the keys, so that a repeated load neither skips nor repeats a chunk.
     let next = (!steps.is_empty()).then_some(number + 1);
-    writes.entry(0).or_default().extend(progress_step(id, next));
+    writes.entry(0).or_default().extend(progress_step(id, next, timeline.as_bytes()));
 
     txn.prepare(&locks).await?;
+    if !node.has_common_users(locks.keys().copied()) {
+        return Err(TxnError::Retry(Failure::Outdated));
+    }
+
     let commits = txn.commit(txn.time_ms(), writes).await?;
     commits.await.map_err(|_| CONFLICT)
 }

@@ -241,7 +241,8 @@ async fn hand_over_while_cut_off(node: Rc<Gateway>, coordinator: usize, shard: u
         others.retain(|id| {
             Some(*id) != view.leader && !view.is_witness(*id) && own.has_heard(*id, GATEWAY_TIMEOUT)
         });
-        let is_cut_off = of_coordinator.read_age().is_some_and(|age| age >= CUT_OFF_TIME);
+        let is_cut_off =
+            of_coordinator.is_outdated() || of_coordinator.read_age().is_some_and(|age| age >= CUT_OFF_TIME);
         if view.is_leader && is_cut_off && !others.is_empty() {
             tracing::warn!(
                 shard,

@@ -149,6 +149,23 @@ impl Attempt {
         if levels.all(|level| Some(level) == first) { Ok(()) } else { Err(CONFLICT) }
     }
 
+    /// Whether the locked shards have the same definitions. A shard that has lost a change of them could
+    /// refuse its steps, or give them another meaning (R145). They cannot change under a lock (R24).
+    pub(crate) fn has_common_definitions(&self) -> bool {
+        inject!(CommitAcrossDefinitions => return true);
+
+        let replicas = self.node.shards.opened();
+        let Some(&first) = self.shards.first() else { return true };
+        let mut comparator = self.node.txn_state.comparator.borrow_mut();
+        replicas[first].with_keyspace(|base| {
+            let agrees = |other: &usize| {
+                replicas[*other].with_keyspace(|log| comparator.agree((first, base), (*other, log)))
+            };
+            // Before that cluster version, nothing would repair a difference.
+            !base.level().scales_out || self.shards.iter().skip(1).all(agrees)
+        })
+    }
+
     /// Confirms that all granted locks were held at the same instant. This is so if the coordinator shard
     /// still has its lock, because no participant releases before it does (R25).
     ///
@@ -225,7 +242,8 @@ impl Attempt {
     /// A transaction that will retry keeps its priority over younger ones for these keys (R33). Otherwise the
     /// release carries its time, so that keys that it saw as expired stay expired (R30).
     pub fn release<T>(self, outcome: &Result<T, TxnError>) {
-        let will_retry = matches!(outcome, Err(TxnError::Retry(_)));
+        // A transaction that waits for the repair of a shard must not keep that repair from its locks.
+        let will_retry = matches!(outcome, Err(TxnError::Retry(failure)) if *failure != Failure::Outdated);
         let time_ms = if will_retry { RETRY_TIME_MS } else { self.time_ms().max(FINAL_TIME_MS) };
 
         for shard in self.shards {

@@ -149,7 +149,7 @@ impl SharedStats {
                 memory_by_owner: node.memory_by_owner(),
                 speculation_peak: node.speculation_peak_bytes(),
                 log_kept: node.replica().log_kept(),
-                backups: backups.stats().restorable_from(node.cluster().restorable_from_ms()),
+                backups: backups.stats().restorable_from(node.restorable_from_ms()),
                 backups_enabled: node.cluster().backups().is_enabled,
                 snapshot_ms: node.replica().last_snapshot_ms(),
                 downtime: node.downtime(),

@@ -22,6 +22,8 @@ use crate::source::{Snapshot, SnapshotInfo, Source};
 
 /// The timeout for the node to write a snapshot or to read its log.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A log that has answered no read for this long is silent. A request to its leader times out later.
+const SILENCE_MIN: Duration = Duration::from_secs(5);
 
 type ReplySender<T> = oneshot::Sender<anyhow::Result<T>>;
 
@@ -138,6 +140,10 @@ impl Source for LocalSource {
         let age = self.cluster.groups().get(shard).and_then(|group| group.read_age());
         let now_ms = self.cluster.consensus().clock().now_ms();
         age.map_or(0, |age| now_ms.saturating_sub(age.as_millis() as u64 + 1))
+    }
+
+    fn is_silent(&self, shard: usize) -> bool {
+        self.cluster.groups().get(shard).is_some_and(|log| log.is_silent(SILENCE_MIN))
     }
 
     fn base_requested_at(&self) -> Option<u64> {

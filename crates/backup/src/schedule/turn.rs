@@ -1,4 +1,4 @@
-//! Decides when the shipping node hands the backups over, because it saves nothing.
+//! Decides when the shipping node hands the backups over, because it saves nothing or no base backup.
 //!
 //! Each handover gets a higher number than the known ones, and the candidate with the lowest number ships. So
 //! a broken host gets no turn while its successor works, and the nodes take turns if none of them can save.
@@ -12,12 +12,15 @@ use quorate_env::calendar::utc;
 use quorate_replica::{NodeId, ShipperReport};
 
 use super::Settings;
-use crate::progress::BackupStats;
+use crate::progress::{BackupStats, WarningKind};
 
 /// A node hands over after this long without progress.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The first listing of a large location, and a step of a base backup, may take this many times as long.
 const SLOW_STEP_FACTOR: u32 = 5;
+/// A node that still ships the log hands over when its base backups fail or hang for this long. That is the
+/// timeout for taking a snapshot.
+const BASE_PATIENCE: Duration = Duration::from_hours(1);
 /// Each handover doubles the node's patience, up to this many times. Otherwise no node would ever finish a
 /// step that is merely slow.
 const DOUBLINGS_MAX: u32 = 4;
@@ -43,6 +46,18 @@ struct Handover {
     doublings: u32,
 }
 
+/// Whether another node should try the base backups.
+fn is_base_stuck(stats: &BackupStats) -> bool {
+    // A successor begins with a listing. If that fails for all nodes, a handover would stop the log too.
+    if stats.warnings.contains_key(&WarningKind::Check) {
+        return false;
+    }
+
+    // A running attempt is judged by its own progress.
+    let stuck_for = stats.base_stall().or_else(|| stats.base_failing_since.map(|since| since.elapsed()));
+    stuck_for.is_some_and(|duration| duration >= BASE_PATIENCE)
+}
+
 impl Turn {
     /// Hands over if that is due, and returns what this node announces. `may_hand_over` means that this node
     /// ships, and that another one could.
@@ -65,11 +80,15 @@ impl Turn {
             self.warning = None;
         }
 
+        let number = reports.values().map(|report| report.handover).max().unwrap_or(0).saturating_add(1);
         if !may_hand_over {
             self.progress_at = None;
         } else if self.is_stuck(stats) {
-            let highest = reports.values().map(|report| report.handover).max().unwrap_or(0);
-            self.hand_over(highest.saturating_add(1), stats);
+            self.hand_over(number, stats);
+        } else if is_base_stuck(stats) {
+            tracing::warn!("base backups have failed or hung for an hour: handing the backups over");
+            self.handover = Some(Handover { number, at: Instant::now(), doublings: self.doublings() });
+            self.progress_at = None;
         }
 
         // This must be false well before a handover, or a late report would clear the new warning.
@@ -128,9 +147,8 @@ mod tests {
     #[test]
     fn a_node_that_saves_nothing_hands_over_and_warns_until_another_one_saves() {
         let mut turn = Turn::default();
-        let mut stats = BackupStats::default();
+        let mut stats = BackupStats { saved_at: Some(at(100)), ..BackupStats::default() };
         let mut other = ShipperReport::default();
-        stats.saved_at = Some(at(100));
         assert_eq!([100, 159, 160].map(|now| advance(&mut turn, now, &stats, other)), [0, 0, 1]);
 
         // In its next turn, it waits for the first listing, and twice as long.
@@ -147,6 +165,23 @@ mod tests {
         other.handover = 5;
         stats.is_blocked = true;
         assert_eq!([1660, 1661].map(|now| advance(&mut turn, now, &stats, other)), [4, 6]);
+    }
+
+    #[test]
+    fn a_node_that_ships_the_log_hands_over_if_its_base_backups_fail_or_hang() {
+        let hands_over = |seconds, stats: &BackupStats| {
+            let stats = BackupStats { saved_at: Some(at(seconds)), ..stats.clone() };
+            advance(&mut Turn::default(), seconds, &stats, ShipperReport::default()) > 0
+        };
+        let mut stats = BackupStats { base_failing_since: Some(at(100)), ..BackupStats::default() };
+        assert!(!hands_over(3699, &stats) && hands_over(3700, &stats));
+
+        stats.snapshot = Some((1, 2));
+        stats.uploaded_at = Some(at(3600));
+        assert!(!hands_over(7199, &stats) && hands_over(7200, &stats));
+
+        stats.warnings.insert(WarningKind::Check, String::new());
+        assert!(!hands_over(7200, &stats), "no successor may be able to list the location");
     }
 
     #[test]

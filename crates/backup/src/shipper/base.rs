@@ -86,6 +86,7 @@ impl Uploading<'_, '_> {
 impl Shipper<'_, '_> {
     /// Starts a base backup when one is due. Returns true when the upload has finished or failed.
     pub(super) async fn poll_upload(&mut self, source: &mut impl Source) -> anyhow::Result<bool> {
+        self.saver.progress.watch_base();
         let Some(uploading) = &mut self.uploading else {
             if self.may_begin_upload() && self.is_base_due(source) {
                 self.begin_upload(source)?;
@@ -181,6 +182,7 @@ impl Shipper<'_, '_> {
         }
 
         self.retry = None;
+        self.saver.progress.update(|stats| stats.base_failing_since = None);
         self.saver.progress.warn(WarningKind::Base, None);
         self.sizes.insert(positions[0].clone(), bytes);
         self.highest_base = Some(positions[0].clone());
@@ -209,8 +211,12 @@ impl Shipper<'_, '_> {
 
         let warning = format!("a base backup has failed and will be retried: {error:#}");
         tracing::error!("{warning}");
+        // During a JOIN, or while a log has no majority, no other node could take a base backup either.
+        let is_cluster_wide = warning.contains("LOADING ") || warning.contains("CLUSTERDOWN ");
         self.saver.progress.warn(WarningKind::Base, Some(warning));
         self.saver.progress.update(|stats| {
+            let since = stats.base_failing_since.unwrap_or_else(Instant::now);
+            stats.base_failing_since = (!is_cluster_wide).then_some(since);
             stats.failures += 1;
             stats.snapshot = None;
         });

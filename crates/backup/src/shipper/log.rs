@@ -1,5 +1,7 @@
 //! Fetches the entries of each shard from the node, and writes them to log files.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use quorate_env::Instant;
 use quorate_env::calendar::stamp;
@@ -11,12 +13,15 @@ use crate::chain::{BaseBackup, is_log};
 use crate::history::{Relation, compare};
 use crate::listing::{set_back_name, write_head};
 use crate::positions::{self, Position};
+use crate::progress::WarningKind;
 use crate::source::Source;
 
 /// A reply of this size indicates that the node has more entries to send.
 const BACKLOG_BYTES: usize = 512 << 10;
 /// A smaller step back of the clock is not recorded, because two shippers may differ by that much.
 const SET_BACK_MS_MIN: u64 = 2000;
+/// How often a silent log is tried. Each attempt delays the other logs by its timeouts.
+const SILENT_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Checks that the shipped position `from` is still in the node's history.
 ///
@@ -42,9 +47,22 @@ impl Shipper<'_, '_> {
         let Some(end) = &cursor.end else { return Ok(false) };
         let from = cursor.last.unwrap_or(Position::at(end, cursor.end_id));
 
+        let retry_delay = self.runtime.interval(SILENT_RETRY_DELAY);
+        if cursor.unanswered_at.is_some_and(|at| at.elapsed() < retry_delay) && source.is_silent(shard) {
+            return Ok(false);
+        }
+
         // This time is read first, so that an empty reply proves that no earlier write is missing.
         let caught_up_ms = source.caught_up_ms(shard);
-        let entries = source.log(shard, from.index, from.term).await?;
+        let entries = match source.log(shard, from.index, from.term).await {
+            // The other logs are still shipped. The restorable time stays where this one ends.
+            Err(error) if source.is_silent(shard) => {
+                tracing::warn!("log {shard} is not backed up until it answers: {error:#}");
+                self.cursors[shard].unanswered_at = Some(Instant::now());
+                return Ok(false);
+            }
+            entries => entries?,
+        };
 
         // Any other reply changes the chain, so it must be of the same history.
         let is_at_end = entries.as_ref().is_some_and(Vec::is_empty);
@@ -130,6 +148,7 @@ impl Shipper<'_, '_> {
             self.is_head_stale = true;
             if !self.needs_base {
                 self.saver.progress.update(|stats| stats.saved_at = Some(Instant::now()));
+                self.saver.progress.warn(WarningKind::Failure, None);
             }
         }
 

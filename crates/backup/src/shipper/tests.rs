@@ -24,6 +24,8 @@ const CLUSTER: &str = "0123456789abcdef";
 struct SlowNode {
     snapshot: Vec<u8>,
     last_write_ms: Arc<AtomicU64>,
+    /// If set, there is a second log, which cannot be read. The value is whether it is silent.
+    failing_log: Option<bool>,
 }
 
 impl Snapshot for SlowNode {
@@ -54,7 +56,11 @@ impl Source for SlowNode {
     }
 
     async fn shards(&mut self) -> anyhow::Result<usize> {
-        Ok(1)
+        Ok(1 + usize::from(self.failing_log.is_some()))
+    }
+
+    fn is_silent(&self, shard: usize) -> bool {
+        shard == 1 && self.failing_log == Some(true)
     }
 
     fn snapshot(&self) -> Self::Snapshot {
@@ -65,7 +71,8 @@ impl Source for SlowNode {
         wall_ms() - 500
     }
 
-    async fn log(&mut self, _shard: usize, _index: u64, _term: u64) -> anyhow::Result<Option<Vec<u8>>> {
+    async fn log(&mut self, shard: usize, _index: u64, _term: u64) -> anyhow::Result<Option<Vec<u8>>> {
+        ensure!(shard == 0, "no leader answers");
         Ok(Some(Vec::new()))
     }
 }
@@ -76,7 +83,8 @@ fn setup(policy: Policy) -> (SlowNode, Saver, TempDir) {
     create_cluster(&quorate_env::real::env().unwrap(), Keyspace::new(1), data.path(), None).unwrap();
     let mut files = fs::read_dir(data.path().join("snapshots")).unwrap().map(|file| file.unwrap().path());
     let snapshot = files.find(|path| path.extension().is_some_and(|end| end == "snap")).unwrap();
-    let node = SlowNode { snapshot: fs::read(snapshot).unwrap(), last_write_ms: Arc::default() };
+    let snapshot = fs::read(snapshot).unwrap();
+    let node = SlowNode { snapshot, last_write_ms: Arc::default(), failing_log: None };
     let store = Store::open(location.path().to_str().unwrap(), Default::default()).unwrap();
     let saver = Saver {
         store,
@@ -99,6 +107,22 @@ fn a_new_chain_reports_no_time_before_its_base_backup() {
     };
     block_on(follow(&saver, &mut node, &is_unreported, false)).unwrap();
     assert!(first.get() >= Some(node.last_write_ms.load(Ordering::SeqCst)));
+}
+
+#[test]
+fn a_silent_log_stops_the_restorable_time_but_not_the_other_logs() {
+    for is_silent in [true, false] {
+        let (mut node, saver, _location) = setup(Policy::All);
+        node.failing_log = Some(is_silent);
+        let is_cancelled = AtomicBool::new(false);
+        let mut shipper = Shipper::new(&saver, Runtime::Simulated, &is_cancelled, CLUSTER.to_owned(), true);
+
+        // The first round creates the cursors.
+        block_on(shipper.fetch_all(&mut node)).unwrap();
+        assert_eq!(block_on(shipper.fetch_all(&mut node)).is_ok(), is_silent);
+        assert!(shipper.cursors[0].complete_ms.is_some());
+        assert_eq!(shipper.log_complete_ms(), None);
+    }
 }
 
 /// Adds a base backup at a later entry, as another process would. The node's own digest is 1.

@@ -65,30 +65,42 @@ impl ReplicaPlacement {
 
     /// The placement after the next change, and a description for the log.
     pub(crate) fn next(&self, prefs: &PlacementPrefs, input: &PlacementInput) -> Option<(Self, String)> {
-        let mut next = self.clone();
+        if let Some(corrected) = self.next_correction(input) {
+            return Some(corrected);
+        }
+
+        let shards = || self.0.iter().zip(&input.actual).enumerate();
+        let copying = shards()
+            .filter(|(_, (planned, actual))| actual.as_ref().is_some_and(|actual| actual != *planned))
+            .count();
+        let steady = shards()
+            .filter(|(_, (planned, actual))| copying < COPIES_MAX && actual.as_ref() == Some(planned));
+        let steps = steady.filter_map(|(at, _)| Some((at, self.step(at, prefs, input)?)));
+        // Among equal steps, that of an empty shard copies nothing.
+        let has_data = |at: usize| input.sizes.shards.get(at + 1).is_some_and(|bytes| *bytes > 0);
+        let (at, (_, voters, why)) = steps.min_by_key(|(at, (urgency, ..))| (*urgency, has_data(*at)))?;
+        Some(self.with_voters(at, voters, why))
+    }
+
+    /// Like [`Self::next`], but only the changes that do not depend on the sizes of the shards.
+    pub(crate) fn next_correction(&self, input: &PlacementInput) -> Option<(Self, String)> {
         if self.0.len() < input.actual.len() {
+            let mut next = self.clone();
             next.0.resize(
                 input.actual.len(),
                 input.members.iter().filter(|m| m.is_voter).map(|m| m.id).collect(),
             );
             return Some((next, "placing each shard on its voters only".to_owned()));
         }
-        let shards = || self.0.iter().zip(&input.actual).enumerate();
-        let at_once = shards()
-            .find_map(|(at, (planned, actual))| Some((at, input.correction(planned, actual.as_ref())?)));
-        let (at, (mut voters, why)) = at_once.or_else(|| {
-            let copying = shards()
-                .filter(|(_, (planned, actual))| actual.as_ref().is_some_and(|actual| actual != *planned))
-                .count();
-            let steady = shards()
-                .filter(|(_, (planned, actual))| copying < COPIES_MAX && actual.as_ref() == Some(planned));
-            let steps = steady.filter_map(|(at, _)| Some((at, self.step(at, prefs, input)?)));
-            // Among equal steps, that of an empty shard copies nothing.
-            let has_data = |at: usize| input.sizes.shards.get(at + 1).is_some_and(|bytes| *bytes > 0);
-            steps
-                .min_by_key(|(at, (urgency, ..))| (*urgency, has_data(*at)))
-                .map(|(at, (_, voters, why))| (at, (voters, why)))
-        })?;
+
+        self.0.iter().zip(&input.actual).enumerate().find_map(|(at, (planned, actual))| {
+            let (voters, why) = input.correction(planned, actual.as_ref())?;
+            Some(self.with_voters(at, voters, why))
+        })
+    }
+
+    /// The placement with other voters for one shard, and a description for the log.
+    fn with_voters(&self, at: usize, mut voters: Vec<NodeId>, why: &str) -> (Self, String) {
         voters.sort_unstable();
         let what = format!(
             "moving shard {} from nodes {} to nodes {}: {why}",
@@ -96,8 +108,9 @@ impl ReplicaPlacement {
             list(&self.0[at]),
             list(&voters)
         );
+        let mut next = self.clone();
         next.0[at] = voters;
-        Some((next, what))
+        (next, what)
     }
 
     /// A better voter set for a shard, with its urgency (lowest first) and the reason.

@@ -25,6 +25,10 @@ use crate::membership::Cluster;
 /// How often to check whether the shards of the newest slot map are open.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// How long a start waits for the quorum of the other logs, once log 0 has caught up. Nodes that are started
+/// together do not come up at the same moment.
+const START_QUORUM_WAIT: Duration = Duration::from_secs(10);
+
 /// After an ACL change, authentication waits up to this long for all shards to apply it. The limit lets
 /// operators log in to a node that is partitioned meanwhile.
 const ACL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -225,7 +229,10 @@ impl Shards {
 
     /// At the start of the node: waits until all announced shards are open, and those in the slot map have
     /// applied everything committed before the call.
-    pub async fn catch_up(&self) {
+    ///
+    /// A log other than log 0 is [left behind](Replica::defer_catch_up) if it `lacks_quorum`, so that a lost
+    /// group does not keep clients from the others. A log with a quorum is awaited however long it replays.
+    pub async fn catch_up(&self, lacks_quorum: impl Fn(usize) -> bool) {
         let first = &self.opened()[0];
         first.catch_up().await;
         while self.is_close_pending()
@@ -236,7 +243,41 @@ impl Shards {
         }
         first.consensus().mark_shards_open();
 
-        join_all(self.all()[1..].iter().map(Replica::catch_up)).await;
+        let logs = self.all();
+        let behind = || logs.iter().enumerate().filter(|(_, log)| !log.is_ready());
+        let only_lost_logs_are_behind = async {
+            clock::sleep(START_QUORUM_WAIT).await;
+            while !behind().all(|(number, _)| lacks_quorum(number)) {
+                clock::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = join_all(logs[1..].iter().map(Replica::catch_up)) => {}
+            () = only_lost_logs_are_behind => {}
+        }
+
+        for (number, log) in behind() {
+            tracing::warn!(log = number, "this log has no quorum: the start continues without it");
+            log.defer_catch_up();
+        }
+    }
+
+    /// Whether some log [is outdated](Replica::is_outdated).
+    #[must_use]
+    pub fn has_outdated_log(&self) -> bool {
+        self.all().iter().any(Replica::is_outdated)
+    }
+
+    /// Waits until no log is outdated, before the start changes `what` in all logs. Each attempt at such a
+    /// change would lock the healthy logs until it fails.
+    pub async fn wait_for_all_logs(&self, what: &str) {
+        if let Some(log) = self.all().iter().position(Replica::is_outdated) {
+            tracing::warn!(log, "the start waits for this log, because it must change {what} in all logs");
+        }
+        while self.has_outdated_log() {
+            clock::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// The initial membership of the first shard that is not open, if shard 0 has announced it.

@@ -165,6 +165,14 @@ impl Cluster {
         Some((next.setting(self.consensus().identity().cluster()), why))
     }
 
+    /// Like [`Self::next_placement`] for spread logs, but only the changes that do not depend on their sizes.
+    #[must_use]
+    pub fn next_correction(&self) -> Option<(String, String)> {
+        let placement = self.inner.prefs().placement.clone().unwrap_or_default();
+        let (next, why) = placement.next_correction(&self.inner.placement_input())?;
+        Some((next.setting(self.consensus().identity().cluster()), why))
+    }
+
     /// Why a drained member cannot stop yet: it has a replica that another node could take over, or that a
     /// quorum needs.
     #[must_use]

@@ -292,7 +292,7 @@ impl Builder for HashBuilder {
             LAYOUT_HASHED => {
                 let entry = |(field, value): (&[u8], &[u8])| Entry::new(rules.hash(field), field, value);
                 let entries = Pairs(parts.iter()).map(entry).collect();
-                Repr::Hashed(Box::new(Hashed::from_ordered(entries)?))
+                Repr::Hashed(Box::new(Hashed::from_decoded(&rules, entries)?))
             }
             _ => return None,
         };

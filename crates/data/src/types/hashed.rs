@@ -11,6 +11,7 @@ use std::cmp::Ordering;
 use quorate_memory::footprint;
 
 use super::expirations::Expirations;
+use crate::encodings::EncodingRules;
 use crate::tree::{Range, Seek, Tree};
 
 pub use self::pair::Pair;
@@ -97,8 +98,11 @@ impl Hashed {
         }
     }
 
-    /// Builds a map from sorted entries. `None` if they are out of order or a key repeats.
-    pub fn from_ordered(entries: Vec<Entry>) -> Option<Self> {
+    /// Builds a map from decoded entries. `None` if they are out of order or a key repeats.
+    pub fn from_decoded(rules: &EncodingRules, mut entries: Vec<Entry>) -> Option<Self> {
+        if rules.rehashes {
+            entries.sort_unstable_by(|a, b| a.compare(b.hash, b.key()));
+        }
         let in_order = entries.is_sorted_by(|a, b| a.compare(b.hash, b.key()).is_lt());
         in_order.then(|| Self::new(entries))
     }
@@ -264,10 +268,12 @@ mod tests {
             let entries: Vec<Entry> = hashed.iter_from(0).cloned().collect();
             let heap_bytes: usize = entries.iter().map(|entry| entry.pair.heap_bytes()).sum();
             prop_assert_eq!(hashed.heap_bytes, heap_bytes);
-            let again = Hashed::from_ordered(entries.clone()).unwrap();
+            let rules = EncodingRules::new([0; 16], |_| None);
+            let again = Hashed::from_decoded(&rules, entries.clone()).unwrap();
             prop_assert_eq!(again.heap_bytes, heap_bytes);
             prop_assert!(
-                entries.len() < 2 || Hashed::from_ordered(entries.into_iter().rev().collect()).is_none()
+                entries.len() < 2
+                    || Hashed::from_decoded(&rules, entries.into_iter().rev().collect()).is_none()
             );
         }
     }

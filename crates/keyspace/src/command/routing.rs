@@ -88,6 +88,17 @@ pub(crate) fn changes_shared_state(args: &[&[u8]]) -> bool {
     }
 }
 
+/// Whether a write may change parameters, captures, users, search indexes or functions.
+pub(crate) fn changes_definitions(args: &[&[u8]]) -> bool {
+    let is_definition = |command: &Command| {
+        keys_of(args).next().is_none()
+            && needs_all_shards(command, args)
+            && !uses_undeclared_keys(command, args)
+            && !command::has_props(args[0], Props::SCRIPT_CACHE)
+    };
+    changes_shared_state(args) || resolve_any(args).is_some_and(is_definition)
+}
+
 /// The keys that a command line names.
 pub fn keys_of<'a>(args: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
     let args = unwrap_once(args);

@@ -108,7 +108,7 @@ impl Placement {
     fn scope_of_keys(&self, command: &'static Command, args: &[&[u8]]) -> Scope {
         let (command, keys) = subject(command, args);
         if command.has(Props::PRIMARY_REGION) {
-            return self.scope_of_primary();
+            return self.scope_of_primary().defining();
         }
 
         let writes = !command.flags.contains(Flags::READONLY) && command.control != Control::Watch;
@@ -133,6 +133,21 @@ impl Placement {
     #[must_use]
     pub fn is_primary(&self) -> bool {
         self.is_active() && self.table.primary == self.me
+    }
+
+    /// Checks that a change of the users, the functions or the indexes would replace none that this region
+    /// lacks.
+    ///
+    /// # Errors
+    /// If this region has taken over from the primary, and a member has not confirmed that.
+    pub fn check_has_definitions(&self) -> Result<(), CommandError> {
+        let Some(region) = self.awaited else { return Ok(()) };
+        Err(CommandError::new(format!(
+            "CLUSTERDOWN REGION the command was not applied: region {} may have later users, functions and \
+             indexes. Repeat it when that region is connected. Removing that region would void its \
+             unreplicated writes: stop its clients first, and see \"Lose a region\" in the manual",
+            self.name_of(region)
+        )))
     }
 
     /// Whether a command runs in this region now.
@@ -184,6 +199,9 @@ impl Placement {
                 "CROSSREGION the script uses a key of region {}: declare it in KEYS",
                 self.name_of(home)
             ))),
+            (_, Destination::Wait) if scope.defines && self.awaited.is_some() => {
+                self.check_has_definitions().err()
+            }
             (_, Destination::Wait | Destination::Region(_)) => Some(MOVING),
         }
     }
@@ -252,8 +270,8 @@ impl Keyspace {
             return Err(FOREIGN_KEYS);
         }
 
-        // A node applies the users of its configuration file at its start. Outside of the primary region
-        // the handler skips them.
+        // A node applies the users of its configuration file at its start. The handler skips them unless
+        // this region may change the users.
         if inner.secrets == Secrets::AclRules && user == NODE_USER {
             return Ok(());
         }
@@ -339,7 +357,7 @@ impl Keyspace {
     /// Whether this cluster may change the users now.
     #[must_use]
     pub fn owns_users(&self) -> bool {
-        self.placement().is_none_or(|placement| placement.is_primary())
+        self.placement().is_none_or(|placement| placement.is_primary() && placement.awaited.is_none())
     }
 
     /// Whether this cluster may write a key now, for instance to evict it.

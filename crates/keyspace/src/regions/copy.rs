@@ -17,6 +17,9 @@ use crate::state::regions::table::RegionId;
 use crate::state::regions::{Core, MergeState, Phase, Regions, Target};
 use crate::state::snapshots::contents::{put_whole, take_whole};
 
+/// The setting with the log's time at which the last copy has ended or was abandoned.
+const JOIN_END_SETTING: &str = "backup.join-end";
+
 /// The hash key, which orders the members of large values. It is the same in all regions.
 const HASH_KEY: u8 = 0;
 const KEY: u8 = 1;
@@ -323,5 +326,26 @@ impl Keyspace {
         if let Some(history) = &mut self.observers.history {
             history.forbid_earlier_moments();
         }
+
+        if self.level().records_join_time {
+            let time = self.meta.time_ms.to_string();
+            self.unrecorded(|keyspace| keyspace.set_metadata(JOIN_END_SETTING, Some(time.as_bytes())));
+        }
+    }
+
+    /// The time from which no state has only a part of a copy, as far as that is recorded. It is `u64::MAX`
+    /// during a JOIN.
+    #[must_use]
+    pub fn whole_since_ms(&self) -> u64 {
+        if self.is_joining() {
+            return u64::MAX;
+        }
+        let end = self.metadata().get(JOIN_END_SETTING);
+        end.and_then(|ms| str::from_utf8(ms).ok()?.parse::<u64>().ok()).map_or(0, |ms| ms + 1)
+    }
+
+    /// Removes the time of the last JOIN from a state that will seed a new cluster.
+    pub fn forget_join_time(&mut self) {
+        self.remove_setting(JOIN_END_SETTING);
     }
 }

@@ -17,6 +17,8 @@ use crate::state::storage::database::Database;
 /// The setting of a cluster that waits for keys: the ID of the restore, a space, and the number of the next
 /// chunk.
 pub const PENDING_KEYS_SETTING: &str = "restore.keys";
+/// The setting that identifies the cluster and the timeline in which the chunks so far were stored.
+pub const LOAD_TIMELINE_SETTING: &str = "restore.timeline";
 
 /// Appends the checksum to the steps of chunk `number`.
 #[must_use]
@@ -39,17 +41,23 @@ pub fn open_chunk(chunk: &[u8], number: u64) -> Option<Vec<(&[u8], &[u8])>> {
     Some(steps)
 }
 
-/// The step that makes log 0 wait for chunk `next` of a restore. With `None`, it ends the wait.
+/// The steps that make log 0 wait for chunk `next` of a restore on `timeline`. With `None`, they end the
+/// wait.
 #[must_use]
-pub fn progress_step(id: &[u8], next: Option<u64>) -> Vec<u8> {
+pub fn progress_step(id: &[u8], next: Option<u64>, timeline: &[u8]) -> Vec<u8> {
     let name = PENDING_KEYS_SETTING.as_bytes();
+    let timeline_name = LOAD_TIMELINE_SETTING.as_bytes();
     let mut step = Vec::new();
     match next {
         Some(next) => {
             let progress = [id, format!(" {next}").as_bytes()].concat();
             put_step(&mut step, 0, 0, 0, &[b"\0directory.set", name, &progress]);
+            put_step(&mut step, 0, 0, 0, &[b"\0directory.set", timeline_name, timeline]);
         }
-        None => put_step(&mut step, 0, 0, 0, &[b"\0directory.remove", name]),
+        None => {
+            put_step(&mut step, 0, 0, 0, &[b"\0directory.remove", name]);
+            put_step(&mut step, 0, 0, 0, &[b"\0directory.remove", timeline_name]);
+        }
     }
     step
 }
@@ -107,5 +115,6 @@ impl Keyspace {
     /// Makes a state that will seed a new cluster wait for the keys of the restore with this ID.
     pub fn await_keys(&mut self, id: &str) {
         self.set_metadata(PENDING_KEYS_SETTING, Some(format!("{id} 0").as_bytes()));
+        self.set_metadata(LOAD_TIMELINE_SETTING, None);
     }
 }

@@ -119,6 +119,55 @@ fn a_takeover_keeps_the_users_that_only_a_third_region_has() {
     }
 }
 
+/// West takes over from east while north, which alone has the user `hired`, is cut off.
+fn take_over_without_north(level: u16) -> Group {
+    let mut group = Group::at_level(level, 3);
+    group.run(EAST, "FT.CREATE old SCHEMA a TAG");
+    group.settle();
+
+    group.isolate(WEST);
+    group.run(EAST, "ACL SETUSER hired on");
+    group.pass(1000, 100);
+    group.isolate(EAST);
+    assert_eq!(group.change(WEST, Change::Takeover(vec!["east".into()])), "0");
+    group
+}
+
+#[test]
+fn a_new_primary_changes_no_definitions_until_all_members_have_confirmed_it() {
+    let mut group = take_over_without_north(9);
+    group.restart(WEST);
+
+    for line in ["ACL SETUSER new on", "FUNCTION FLUSH", "FT.DROPINDEX old", "SET k 1; ACL SETUSER new on"] {
+        let reply = group.run(WEST, line);
+        assert!(reply.contains("region north may have later users"), "{line}: {reply}");
+    }
+    assert_eq!(group.run(WEST, "GET k"), group.run(WEST, "GET missing"));
+    assert_eq!(group.run(WEST, "FLUSHALL"), "+OK");
+    assert_eq!(group.run(WEST, "SET k 2"), "+OK");
+
+    group.heal();
+    group.isolate(EAST);
+    group.pass(10_000, 100);
+    assert_eq!(group.run(WEST, "ACL SETUSER new on"), "+OK");
+    group.pass(1000, 100);
+
+    for region in [WEST, NORTH] {
+        let keyspace = &group.regions[region].leader.keyspace;
+        assert!(keyspace.users().get(b"hired").is_some() && keyspace.users().get(b"new").is_some());
+        assert!(keyspace.search_indexes().resolve(0, b"old").is_some());
+    }
+}
+
+#[test]
+fn a_new_primary_does_not_wait_for_a_removed_member_or_below_cluster_version_9() {
+    let mut group = take_over_without_north(9);
+    assert_eq!(group.change(WEST, Change::Takeover(vec!["north".into()])), "0");
+    assert_eq!(group.run(WEST, "ACL SETUSER new on"), "+OK");
+
+    assert_eq!(take_over_without_north(8).run(WEST, "ACL SETUSER new on"), "+OK");
+}
+
 /// Removes east, which is cut off, and returns the commands of its lost-writes file.
 pub(crate) fn take_over_from_east(group: &mut Group) -> Vec<Write> {
     group.change(WEST, Change::Takeover(vec!["east".into()]));

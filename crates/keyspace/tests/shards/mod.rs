@@ -91,9 +91,14 @@ pub(crate) struct Shard {
 }
 
 impl Shard {
+    /// A shard from before its first entry.
+    pub(crate) fn unbootstrapped() -> Self {
+        Self { keyspace: Keyspace::new(16), twin: Keyspace::new(16), time_ms: START_MS }
+    }
+
     /// Number `shard` of `shards`.
     pub(crate) fn new(shard: usize, shards: usize) -> Self {
-        let mut new = Self { keyspace: Keyspace::new(16), twin: Keyspace::new(16), time_ms: START_MS };
+        let mut new = Self::unbootstrapped();
         let settings = [
             "shards.number".into(),
             shard.to_string(),

@@ -54,6 +54,15 @@ pub(crate) fn entries(mut bytes: Bytes) -> Result<VecDeque<Entry>, &'static str>
     Ok(found)
 }
 
+/// The entries of `chunk` up to the index `last`.
+pub(crate) fn cut_after(chunk: Bytes, last: u64) -> io::Result<Vec<u8>> {
+    let mut kept = Vec::new();
+    for entry in entries(chunk).map_err(io::Error::other)?.iter().take_while(|entry| entry.index <= last) {
+        append_entry(&mut kept, entry);
+    }
+    Ok(kept)
+}
+
 /// The last entry in a chunk of log that a node has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LastEntry {
@@ -483,6 +492,9 @@ mod tests {
         append_entry(&mut file, &two);
         let end = verify_chunk(&file).expect("whole").map(|end| (end.index, end.term));
         assert_eq!(end, Some((8, 3)));
+        for (last, bytes) in [(6, 0), (7, 25), (8, file.len())] {
+            assert_eq!(cut_after(file.clone().into(), last).expect("whole"), file[..bytes]);
+        }
         assert_eq!(entries(file.clone().into()).expect("whole"), [one, two]);
         for at in 0..file.len() {
             let mut wrong = file.clone();

@@ -172,6 +172,19 @@ impl Consensus {
         (age > grace + round_trips.unwrap_or_default()).then_some(age)
     }
 
+    /// Whether the node has started without this log, and has completed no linearizable read of it since.
+    /// Such a log has no [`Self::read_age`].
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.freshness.is_outdated()
+    }
+
+    /// Whether the log [is outdated](Self::is_outdated), or its reads are [overdue](Self::overdue_read_age).
+    #[must_use]
+    pub fn is_silent(&self, grace: Duration) -> bool {
+        self.is_outdated() || self.overdue_read_age(grace).is_some()
+    }
+
     /// Since when this node has been asking for a read index in vain. Unlike [`Self::read_age`], this does
     /// not depend on the speed of apply.
     #[must_use]

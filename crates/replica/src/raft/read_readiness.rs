@@ -1,7 +1,7 @@
 //! Tracks the last successful linearizable read, which decides whether the node is ready for clients, and
 //! whether there is an outage.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_env::Instant;
@@ -28,6 +28,8 @@ pub(crate) struct ReadFreshness {
     grace_end: AtomicU64,
     /// The time between outages since a grace period last ended, in nanoseconds.
     grace_used: AtomicU64,
+    /// Whether the node has started without catching up in this log.
+    is_deferred: AtomicBool,
 }
 
 impl ReadFreshness {
@@ -69,6 +71,14 @@ impl ReadFreshness {
         } else {
             self.grace_used.store(0, Ordering::Relaxed);
         }
+    }
+
+    pub(crate) fn defer_catch_up(&self) {
+        self.is_deferred.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_outdated(&self) -> bool {
+        self.is_deferred.load(Ordering::Relaxed) && self.age().is_none()
     }
 
     pub(crate) fn set_usual_gap(&self, gap: Duration) {

@@ -107,6 +107,8 @@ fn forget_old_cluster(state: &mut Keyspace) {
     state.remove_settings("outage");
     // The other regions would take its changesets for repeats (R154).
     state.forget_regions();
+    // That time belongs to the old backups, and `--reset-time` may have set the log's time back.
+    state.forget_join_time();
 }
 
 /// Durably writes the whole state as a snapshot.

@@ -72,7 +72,7 @@ impl Replica {
         let known = if index == 0 { Some(0) } else { log.term_of(shard, index) };
         match known {
             // This replica has started from a later snapshot, or has purged its log.
-            None => return self.shared.consensus.log_from_other_member(index, term).await,
+            None => return self.applied_log_of_other_member(index, term, applied).await,
             Some(known) if known != term => return Ok(None),
             Some(_) => {}
         }
@@ -80,7 +80,7 @@ impl Replica {
         let entries = match read_records(&log, shard, index + 1..applied + 1, READ_BYTES).await {
             // Purged a moment ago.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                return self.shared.consensus.log_from_other_member(index, term).await;
+                return self.applied_log_of_other_member(index, term, applied).await;
             }
             entries => entries?,
         };
@@ -92,5 +92,17 @@ impl Replica {
             Ok(Some(out))
         })
         .await
+    }
+
+    /// Like [`Self::log_after`], from another member. That one sends what is committed. An entry after
+    /// `applied` may stall the nodes and be discarded, and a restore would then execute it.
+    async fn applied_log_of_other_member(
+        &self,
+        index: u64,
+        term: u64,
+        applied: u64,
+    ) -> io::Result<Option<Vec<u8>>> {
+        let committed = self.shared.consensus.log_from_other_member(index, term).await?;
+        committed.map(|chunk| log_archive::cut_after(chunk.into(), applied)).transpose()
     }
 }

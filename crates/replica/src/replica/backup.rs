@@ -24,7 +24,7 @@ impl super::Replica {
         // another history.
         let is_applied = || self.with_keyspace(Keyspace::index) >= index;
         if !is_applied() && timeout(POSITION_TIMEOUT, self.catch_up()).await.is_err() {
-            return OwnPosition::Lagging;
+            return self.position_without_leader(index).await;
         }
         if !is_applied() {
             return OwnPosition::BeyondEnd;
@@ -41,14 +41,28 @@ impl super::Replica {
         }
 
         let leader = self.shared.inner.borrow().target.leader;
-        let Some(leader) = leader else { return OwnPosition::Lagging };
-        match consensus.call(leader, Request::DigestAt(index), POSITION_TIMEOUT).await {
+        let response = match leader {
+            Some(leader) => consensus.call(leader, Request::DigestAt(index), POSITION_TIMEOUT).await.ok(),
+            None => None,
+        };
+        match response {
             // The leader may have started from a later snapshot.
-            Ok(Response::Digest(None)) => {
+            Some(Response::Digest(None)) => {
                 OwnPosition::Applied { term: None, digest: consensus.digest_from_other_member(index).await }
             }
-            Ok(Response::Digest(digest)) => OwnPosition::Applied { term: None, digest },
-            _ => OwnPosition::Lagging,
+            Some(Response::Digest(digest)) => OwnPosition::Applied { term: None, digest },
+            _ => self.position_without_leader(index).await,
+        }
+    }
+
+    /// An archived entry is committed, so any replica that has applied it can answer for the leader.
+    async fn position_without_leader(&self, index: u64) -> OwnPosition {
+        if !self.is_non_hosting() {
+            return OwnPosition::Lagging;
+        }
+        match self.consensus().digest_from_other_member(index).await {
+            None => OwnPosition::Lagging,
+            digest => OwnPosition::Applied { term: None, digest },
         }
     }
 }

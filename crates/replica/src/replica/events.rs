@@ -113,11 +113,26 @@ pub(crate) struct EventDispatcher {
     stalled: Option<(u64, Instant)>,
     /// While the shard stays at this index, messages do not wait for it.
     skipped_at: Option<u64>,
+    /// The index and the term of the last entry whose events this node's clients do not get.
+    muted_through: Option<(u64, u64)>,
 }
 
 impl EventDispatcher {
     pub(crate) fn new(sink: EventSink, shard: usize) -> Self {
-        Self { sink, shard, non_hosting_interest: Interest::default(), stalled: None, skipped_at: None }
+        Self {
+            sink,
+            shard,
+            non_hosting_interest: Interest::default(),
+            stalled: None,
+            skipped_at: None,
+            muted_through: None,
+        }
+    }
+
+    /// Drops the events of the entries up to `last`, an index and a term. Subscribers may have received them
+    /// before this node restarted. An entry that replaces one of them in a later term keeps its events.
+    pub(crate) fn mute_through(&mut self, last: (u64, u64)) {
+        self.muted_through = Some(last);
     }
 
     /// Call before applying an entry. Returns whether the client ID of each command is needed.
@@ -134,7 +149,10 @@ impl EventDispatcher {
     /// Call after applying an entry. `authors` has the local client ID of each command.
     pub(crate) fn after_apply(&mut self, keyspace: &mut Keyspace, authors: &[u64]) -> Vec<KeyspaceEvent> {
         let events = keyspace.take_events();
-        if !events.is_empty() {
+        let is_muted = self
+            .muted_through
+            .is_some_and(|(index, term)| keyspace.index() <= index && keyspace.term() <= term);
+        if !events.is_empty() && !is_muted {
             (self.sink.on_events)(&events, authors);
         }
         self.deliver(keyspace.index());

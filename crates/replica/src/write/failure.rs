@@ -15,6 +15,8 @@ pub enum Failure {
     Held,
     /// It was not applied, because it exceeds the maximum entry size.
     TooLarge,
+    /// It was not applied, because its logs have different definitions.
+    Outdated,
 }
 
 impl Failure {
@@ -40,6 +42,11 @@ impl Failure {
             Self::Overloaded => {
                 "CLUSTERDOWN OVERLOADED the command was not applied: too many writes wait already. Retry \
                  later, or send less at once"
+            }
+            Self::Outdated => {
+                "CLUSTERDOWN OUTDATED the command was not applied: one of its shards has lost a change of \
+                 users, functions, captures, indexes or parameters. It is safe to retry; QUORATE STATUS says \
+                 whether a recovery is needed"
             }
             Self::TooLarge => {
                 "ERR the command was not applied: with its arguments it is larger than an entry of the log \

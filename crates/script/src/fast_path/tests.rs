@@ -1,5 +1,7 @@
 //! A dedicated interpreter has no fast paths, so it is their reference.
 
+mod collisions;
+
 use mlua::Value;
 use quorate_data::level::{NEWEST, OLDEST, behaviour};
 use quorate_data::random::Random;
@@ -254,6 +256,7 @@ fn a_run_ends_the_same_way_whatever_the_shared_interpreter_holds() {
 }
 
 #[test]
+#[ignore = "extended"]
 #[should_panic(expected = "ends differently")]
 fn the_comparison_detects_a_run_that_gets_further_in_the_shared_interpreter() {
     let _bug = inject(Some(Bug::SharedInterpreterGetsFurther));
@@ -320,4 +323,13 @@ fn a_panic_of_a_command_has_the_same_effect_and_the_command_runs_once() {
         (calls, has_panicked, result)
     });
     assert_eq!((fast.0, &fast), (1, &general));
+}
+
+/// A collection would read all of it for each table that has this metatable.
+#[test]
+fn only_the_start_of_a_weak_mode_is_read() {
+    let source = "local t = setmetatable({{}}, {__mode = ('x'):rep(64) .. 'v'})
+        for i = 1, 2100000 do end return t[1] and 'kept' or 'collected'";
+    let result = result_on_node(source, &[], b"", 0);
+    assert!(result.contains("kept"), "{result}");
 }

@@ -34,7 +34,7 @@ use quorate_env::disk::DirectoryReplaced;
 use quorate_env::{Disk, Env, Instant, clock, real};
 use quorate_keyspace::level;
 use quorate_replica::{Executor, Member, STACK_BYTES, Timing};
-use quorate_session::{Configured, OriginTransport, Process, ServeArgs, record_outages, serve};
+use quorate_session::{Configured, Node, OriginTransport, Process, ServeArgs, record_outages, serve};
 use quorate_tls::{Tls, TlsNetwork};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::LocalSet;
@@ -54,11 +54,18 @@ use origin_client::HttpOriginClient;
 /// The name of the allocator, for INFO.
 const ALLOCATOR: &str = "mimalloc";
 
-/// Tells systemd that the node is ready, once it is no recovering voter. `systemctl restart` returns then,
-/// and a rolling restart goes on.
-async fn notify_when_voting(cluster: Cluster) {
+/// Ends the start once the node has caught up in every log. It may serve clients before that.
+///
+/// Tells systemd that the node is ready, once it is also no recovering voter. `systemctl restart` returns
+/// then, and a rolling restart goes on.
+async fn finish_start(node: Rc<Node>) {
     const POLL_INTERVAL: Duration = Duration::from_millis(20);
-    while cluster.pending_recovery().is_some() {
+    while node.replicas().iter().any(quorate_replica::Replica::is_outdated) {
+        clock::sleep(POLL_INTERVAL).await;
+    }
+    node.cluster().consensus().apply_progress().caught_up();
+
+    while node.cluster().pending_recovery().is_some() {
         clock::sleep(POLL_INTERVAL).await;
     }
     systemd::notify(systemd::READY);
@@ -234,9 +241,8 @@ async fn serve_node(
         on_ready: Box::new(move |node: &Rc<_>| {
             // Records the size of the binary's resident pages for `used_memory`.
             resident_bytes();
-            schedule.cluster.consensus().apply_progress().caught_up();
             report_kept_settings(&schedule.cluster, &schedule.config, keep);
-            tokio::task::spawn_local(notify_when_voting(schedule.cluster.clone()));
+            tokio::task::spawn_local(finish_start(node.clone()));
             let sources = (schedule.progress.clone(), tally);
             tokio::task::spawn_local(board.publish(node.clone(), sources, resident_bytes));
 

@@ -319,8 +319,8 @@ pub(super) async fn until_members_have_copy(node: &Node, joining: &[String]) -> 
 /// Before a takeover from the primary region: waits until this region has all that the remaining members have
 /// of the `lost` regions. Returns a member for which that is not known in time.
 ///
-/// A new primary with outdated users, functions or index definitions would replace the current ones with its
-/// next change of them.
+/// A new primary with outdated users, functions or index definitions cannot change them. Below cluster
+/// version 9, it replaces the current ones.
 async fn catch_up_with_members(node: &Node, lost: &[String]) -> Option<String> {
     let is_lost_primary = |region: &ActiveRegion| region.role == "primary" && lost.contains(&region.name);
     node.active_regions().regions.into_iter().find(is_lost_primary)?;
@@ -356,12 +356,11 @@ async fn check_takeover(
              changed: repeat TAKEOVER when {name} is connected, name it too if it is lost, or add FORCE"
         )));
     }
-    let risk = if node.replica.with_keyspace(|k| k.level().takes_over_table_only) {
-        "are lost if you change any here before it has confirmed the takeover"
+    let note = if node.replica.with_keyspace(|k| k.level().takes_over_table_only) {
+        format!("users, functions and indexes cannot change until region {name} is connected or removed")
     } else {
-        "are lost"
+        format!("changes of users, functions and indexes that only region {name} has received are lost")
     };
-    let note = format!("changes of users, functions and indexes that only region {name} has received {risk}");
     tracing::warn!("forced takeover: {note}");
     Ok(Some(note))
 }

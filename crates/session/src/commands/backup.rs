@@ -139,6 +139,13 @@ impl Node {
         u64::from_str_radix(&chain, 16).map_or(chain, |id| format!("{:016x}", id ^ mask))
     }
 
+    /// The Unix time in milliseconds before which backups must not be reported as restorable. A restore
+    /// refuses logs that disagree on their slots, and the partial copy of a joining region.
+    #[must_use]
+    pub fn restorable_from_ms(&self) -> u64 {
+        self.cluster.restorable_from_ms().max(self.replica.with_keyspace(Keyspace::whole_since_ms))
+    }
+
     /// Gives the backups a new cluster ID, unless they have left `chain` already.
     pub async fn leave_backup_chain(&self, chain: &str) -> Result<(), CommandError> {
         catch_up(std::slice::from_ref(&self.replica)).await?;

@@ -250,14 +250,17 @@ pub(super) fn keyslot(args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
 }
 
 /// Calls `f` with each key of a slot. Range rules and migrations can place them in any shard.
-fn for_each_key(cx: &Cx<'_>, wanted: u16, mut f: impl FnMut(&[u8])) {
+fn for_each_key(cx: &Cx<'_>, wanted: u16, mut f: impl FnMut(&[u8])) -> CommandResult {
     let own = cx.is_cluster_mode().then(|| cx.node.topology(false).own_shards()).flatten();
     if own.is_some_and(|own| !own.has_slot(wanted)) {
-        return;
+        return Ok(());
     }
     let slot_map = cx.node.shards.slot_map();
     for (number, shard) in cx.node.shards.all().iter().enumerate() {
         if !slot_map.is_by_slots() || number == slot_map.owner(wanted) {
+            if shard.is_outdated() {
+                return Err(Failure::NoQuorum.error());
+            }
             shard.with_keyspace(|k| {
                 k.for_each_key(0, &mut |key| {
                     if slot(key) == wanted && slot_map.shard_of(key) == number {
@@ -267,12 +270,13 @@ fn for_each_key(cx: &Cx<'_>, wanted: u16, mut f: impl FnMut(&[u8])) {
             });
         }
     }
+    Ok(())
 }
 
 pub(super) fn count_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let wanted = parse_slot(args[2])?;
     let mut n = 0;
-    for_each_key(cx, wanted, |_| n += 1);
+    for_each_key(cx, wanted, |_| n += 1)?;
     reply.count(n);
     Ok(())
 }
@@ -285,7 +289,7 @@ pub(super) fn get_keys_in_slot(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_
         if keys.len() < most {
             keys.push(key.to_vec());
         }
-    });
+    })?;
     reply.array(keys.len());
     keys.iter().for_each(|k| reply.bulk(k));
     Ok(())

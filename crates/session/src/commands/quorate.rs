@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use quorate_keyspace::command::resolve;
 use quorate_keyspace::{CommandError, Reply};
-use quorate_replica::{Admin, NodeId, Outcome};
+use quorate_replica::{Admin, Failure, NodeId, Outcome};
 
 use super::drain::{drain, resume};
 use super::{CommandResult, Cx, count};
@@ -187,7 +187,13 @@ pub(super) async fn full_digest(node: Rc<Node>, connection: Rc<Connection>, args
 /// index is a sum, so digests are comparable only while there are no writes.
 pub(super) fn digest(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let log = match args[2..] {
-        [form, _, _, key] if form.eq_ignore_ascii_case(b"key") => cx.node.shards.with_key(key),
+        [form, _, _, key] if form.eq_ignore_ascii_case(b"key") => {
+            // The reply depends on the key's log and on the others.
+            if cx.node.shards.has_outdated_log() {
+                return Err(Failure::NoQuorum.error());
+            }
+            cx.node.shards.with_key(key)
+        }
         _ => &cx.node.replica,
     };
     let (all, user) = (cx.node.shards.all(), cx.connection.auth.user.get());

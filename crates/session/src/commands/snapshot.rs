@@ -228,7 +228,8 @@ pub(super) async fn history(Task { node, connection: c, args, .. }: Task) {
         _ => Err(HISTORY_USAGE),
     };
     let logs = node.shards.all().to_vec();
-    if most.is_ok() && !c.modes.readonly.get() {
+    let reads_locally = c.modes.readonly.get() && !logs.iter().any(Replica::is_outdated);
+    if most.is_ok() && !reads_locally {
         let current = join_all(logs.iter().map(|log| log.read_internal_by(NODE_USER, 0, &[b"PING"]))).await;
         if let Some(error) = current.iter().find(|reply| reply.starts_with(b"-")) {
             return c.reply(&mut |reply| reply.raw(error));

@@ -85,6 +85,10 @@ fn check_session(node: &Node, user: u64, args: &[&[u8]]) -> Result<(), Refusal> 
 /// that renames any waits for the first attempt before it serves.
 pub(crate) async fn publish(node: &Rc<Node>) {
     if !node.renamed.is_empty() {
+        let own = format!("{RENAMES_PREFIX}{}", node.cluster.node_id());
+        if node.replica.with_keyspace(|k| k.metadata().get(&own) != Some(&node.renamed.encode())) {
+            node.shards.wait_for_all_logs("the renamed commands").await;
+        }
         write_renames(node).await;
     }
     let node = node.clone();
@@ -104,7 +108,7 @@ pub(crate) async fn publish(node: &Rc<Node>) {
 async fn hide_internal_commands(node: &Node) {
     let (level, is_set) =
         node.replica.with_keyspace(|k| (k.level().level, k.metadata().contains_key(HIDES_INTERNAL_SETTING)));
-    if level != 6 || !node.replica.leads() {
+    if level != 6 || !node.replica.leads() || node.shards.has_outdated_log() {
         return;
     }
     let identity = node.replica.consensus().identity();
@@ -120,11 +124,11 @@ async fn hide_internal_commands(node: &Node) {
 }
 
 /// Publishes this node's renamed commands, and removes those of former members. Returns false if a write has
-/// failed.
+/// failed, or must wait for an outdated log.
 async fn write_renames(node: &Node) -> bool {
     for line in changes_of_renames(node) {
         let line: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
-        if node.replica.write_internal(&line).await.starts_with(b"-") {
+        if node.shards.has_outdated_log() || node.replica.write_internal(&line).await.starts_with(b"-") {
             return false;
         }
     }

@@ -33,10 +33,18 @@ pub(super) async fn configure(node: Rc<Node>, origins: Rc<Origins>) {
             end_unwanted_capture(&node, origin).await;
             spawn_local(watch_members(node.clone(), origin.clone()));
         } else {
-            start_capture(&node, origin).await;
-            spawn_local(watch(node.clone(), origins.clone(), origin.clone()));
+            let was_captured = is_captured(&node, origin);
+            if !was_captured {
+                start_capture(&node, origin).await;
+            }
+            spawn_local(watch(node.clone(), origins.clone(), origin.clone(), was_captured));
         }
     }
+}
+
+/// Whether log 0 has the capture of an origin. The name of its queue determines its prefix.
+pub(super) fn is_captured(node: &Node, origin: &Origin) -> bool {
+    node.replica.with_keyspace(|k| k.queues_for_origin(DB, &queue_of(origin)))
 }
 
 /// Publishes which origins of this node lack `write=`, and removes the settings of former members. Returns
@@ -87,7 +95,7 @@ fn is_capture_unwanted(node: &Node, origin: &Origin) -> bool {
 /// Ends the capture of an origin if no member has `write=`. A failed request is not repeated, because the
 /// members may have changed by then.
 async fn end_unwanted_capture(node: &Node, origin: &Origin) {
-    if is_capture_unwanted(node, origin) {
+    if !node.shards.has_outdated_log() && is_capture_unwanted(node, origin) {
         let line: [&[u8]; 3] = [b"\0capture", &queue_of(origin), b""];
         if Call::write(node.shards.with_key(line[1]), DB, &line).answer().await.is_ok() {
             tracing::info!("no member has write= for {}*, so its writes are no longer queued", origin.prefix);
@@ -108,6 +116,11 @@ async fn watch_members(node: Rc<Node>, origin: Origin) {
 
 /// Queues the writes of the keys of an origin.
 async fn start_capture(node: &Node, origin: &Origin) {
+    // Each attempt would lock the healthy logs until it fails.
+    while node.shards.has_outdated_log() {
+        clock::sleep(RETRY_DELAY).await;
+    }
+
     let line: [&[u8]; 3] = [b"\0capture", &queue_of(origin), origin.prefix.as_bytes()];
     let mut response = String::new();
     while let Err(error) = Call::write(node.shards.with_key(line[1]), DB, &line).answer().await {
@@ -123,11 +136,15 @@ async fn start_capture(node: &Node, origin: &Origin) {
 }
 
 /// Background task: follows the queue of an origin with `write=`, while this node has a replica of it.
-async fn watch(node: Rc<Node>, origins: Rc<Origins>, origin: Origin) {
+async fn watch(node: Rc<Node>, origins: Rc<Origins>, origin: Origin, was_captured: bool) {
     let queue = queue_of(&origin);
+    while node.shards.with_key(&queue).is_outdated() {
+        clock::sleep(RETRY_DELAY).await;
+    }
+
     let mut seen = None;
     // With separate logs, the reply to the first request can precede its commit in this shard.
-    let mut was_queued = false;
+    let mut was_queued = was_captured;
     loop {
         let applied = origins.applied.notified();
         let shard = node.shards.with_key(&queue);

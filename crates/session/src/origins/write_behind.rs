@@ -48,6 +48,12 @@ pub(crate) async fn send_writes(node: &Rc<Node>) {
             spawn_local(run_worker(node.clone(), origins.clone(), origin.clone()));
         }
     }
+    let lacks_capture =
+        |origin: &Origin| origin.writes != WritePolicy::CacheOnly && !capture::is_captured(node, origin);
+    if origins.all.iter().any(lacks_capture) {
+        node.shards.wait_for_all_logs("the origins with write=").await;
+    }
+
     let announced = spawn_local(capture::configure(node.clone(), origins.clone()));
     let _ = quorate_env::timeout(CAPTURE_TIMEOUT, announced).await;
 }

@@ -130,8 +130,11 @@ impl Pass {
         while node.is_paused(|| true) {
             node.resumed().await;
         }
-        if node.placement().is_some_and(|placement| !placement.is_primary()) {
-            return Err(NOT_PRIMARY);
+        if let Some(placement) = node.placement() {
+            if !placement.is_primary() {
+                return Err(NOT_PRIMARY);
+            }
+            placement.check_has_definitions()?;
         }
         self.check_same_index()?;
         node.refuses_writes().map_or(Ok(()), Err)

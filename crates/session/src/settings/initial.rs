@@ -59,12 +59,14 @@ pub(crate) async fn write_user(replica: &Replica, user: &UserLine) -> Vec<u8> {
     write(replica, &line).await
 }
 
-/// Writes a user, and logs a failure.
-async fn create_user(replica: &Replica, user: &UserLine) {
-    if let Some(why) = write_user(replica, user).await.strip_prefix(b"-") {
+/// Writes a user, and logs a failure. Returns the reply.
+async fn create_user(replica: &Replica, user: &UserLine) -> Vec<u8> {
+    let answer = write_user(replica, user).await;
+    if let Some(why) = answer.strip_prefix(b"-") {
         let [name, why] = [&user.name, why.trim_ascii_end()].map(String::from_utf8_lossy);
         tracing::error!("cannot create the configured user {name}: {why}");
     }
+    answer
 }
 
 /// Bootstraps a new cluster before the first client: writes the users, the cluster secret and the configured
@@ -134,6 +136,8 @@ pub(crate) async fn reconcile_settings(node: &Rc<Node>) {
 
 /// Keeps a separate database out of the backup location of its original.
 async fn clear_backup_location(node: &Node) {
+    node.shards.wait_for_all_logs("backup-to").await;
+
     let [name, value] = setting(("backup-to", String::new()));
     let line = [b"\0directory.set".to_vec(), name, value];
     while write(&node.replica, &line).await.starts_with(b"-") {
@@ -170,6 +174,8 @@ pub(crate) fn asks_for_password(config: &Config) -> bool {
 /// Sets this node's configured password on a cluster that has none. Missing users are created first, so that
 /// no client is locked out, unless a command may have deleted them.
 async fn set_cluster_password(node: &Rc<Node>) {
+    node.shards.wait_for_all_logs("the password").await;
+
     let (config, replica) = (&node.config, &node.replica);
     let mut logged = String::new();
     while node.access.users().allows_anonymous()
@@ -182,9 +188,22 @@ async fn set_cluster_password(node: &Rc<Node>) {
         // new in the configuration, and `differences` names the others.
         let may_create =
             config.check_users().is_ok() && !has_deleted_user(&known, Acl::default().next_number());
+        let mut lacks_user = false;
         for user in others.into_iter().filter(|user| may_create && known.get(&user.name).is_none()) {
-            create_user(replica, user).await;
+            lacks_user |= create_user(replica, user).await.starts_with(b"-CLUSTERDOWN");
         }
+
+        // No user is created while the logs differ, and their repair may need an operator who can log in.
+        let admin = configured_users(config).default_user().clone();
+        if lacks_user && !(admin.is_enabled() && admin.is_unrestricted()) {
+            tracing::warn!(
+                "clients must wait until this node has created its users. If the logs differ, repair them \
+                 through another node, or start this one with only requirepass"
+            );
+            clock::sleep(RETRY_PAUSE).await;
+            continue;
+        }
+
         let answer = match (
             default.first(),
             configured_parameters(config).into_iter().find(|(name, _)| *name == PASSWORD),

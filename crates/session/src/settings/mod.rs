@@ -64,12 +64,15 @@ pub(crate) fn replicated_command(
         }
         if change.name == PASSWORD
             && !is_shown
-            && let Some(placement) = node.placement().filter(|placement| !placement.is_primary())
+            && let Some(placement) = node.placement()
         {
-            return Err(CommandError::new(format!(
-                "ERR all regions have the same users: set requirepass in region {}",
-                placement.primary()
-            )));
+            if !placement.is_primary() {
+                return Err(CommandError::new(format!(
+                    "ERR all regions have the same users: set requirepass in region {}",
+                    placement.primary()
+                )));
+            }
+            placement.check_has_definitions()?;
         }
         if !is_shown {
             line.push(format!("config.{}", change.name).into_bytes());

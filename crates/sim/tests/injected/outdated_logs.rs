@@ -5,13 +5,14 @@ use quorate_sim::Settings;
 use quorate_sim::checkers::{Promise, Violation};
 
 use super::Scenario;
-use super::cross_shard::{key_in, text};
+use super::cross_shard::{ask, key_in, text};
 use super::lab::{MS, SECOND};
 use super::scale_out::{Scene, violation};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::ResyncSkipsCaptures, the_surviving_copy_lacks_a_capture, 1),
     (Bug::OutdatedLogUnnoticed, a_restored_group_lacks_a_capture, 1),
+    (Bug::CommitAcrossDefinitions, a_restored_group_lacks_the_user_of_a_transaction, 1),
 ];
 
 /// Starts a capture into a stream of the group that does not host `log`.
@@ -44,9 +45,8 @@ fn the_surviving_copy_lacks_a_capture(seed: u64) -> Vec<Violation> {
     check_capture(&mut scene, log, survivor)
 }
 
-/// The operator runs no recovery.
-fn a_restored_group_lacks_a_capture(seed: u64) -> Vec<Violation> {
-    let mut scene = Scene::new(seed, 6, Settings::default());
+/// Restores the volumes of one group to before `change`, and restarts all nodes. Returns the group's log.
+fn restore_group(scene: &mut Scene, change: impl FnOnce(&mut Scene, usize)) -> usize {
     // Log 0 must keep its entries.
     let voters = |log: &usize| scene.hosts[*log].iter().filter(|n| scene.votes(**n)).count();
     let log = (1..3).min_by_key(voters).expect("two logs");
@@ -56,7 +56,7 @@ fn a_restored_group_lacks_a_capture(seed: u64) -> Vec<Violation> {
         scene.lab.c.world().disk(machine)
     }));
     let images = Vec::from_iter(disks.iter().map(|disk| disk.image("data")));
-    start_capture(&mut scene, log);
+    change(scene, log);
 
     // A node that keeps running refuses the members that have less of log 0 than they have acknowledged.
     let all = Vec::from_iter(scene.lab.c.numbers());
@@ -65,6 +65,42 @@ fn a_restored_group_lacks_a_capture(seed: u64) -> Vec<Violation> {
         disk.restore("data", image).expect("the node is down");
     }
     all.iter().for_each(|n| scene.lab.c.start(*n));
+    log
+}
+
+/// The operator runs no recovery.
+fn a_restored_group_lacks_a_capture(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let log = restore_group(&mut scene, start_capture);
     scene.lab.run_for(10 * SECOND);
-    check_capture(&mut scene, log, group[0])
+
+    let writer = scene.hosts[log][0];
+    check_capture(&mut scene, log, writer)
+}
+
+/// The transaction is sent as soon as a node is ready, which is before the repair.
+fn a_restored_group_lacks_the_user_of_a_transaction(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let log = restore_group(&mut scene, |scene, _| {
+        assert_eq!(text(scene.ask(1, "ACL SETUSER app on nopass ~* +@all")), "OK");
+        scene.lab.run_for(100 * MS);
+    });
+    let gateway = scene.hosts[3 - log][0];
+    let (key, queue) = (key_in(0, "order"), key_in(log, "jobs"));
+
+    let is_ready = scene.lab.run_until(|c| c.not_ready(gateway).is_none(), 30 * SECOND);
+    assert!(is_ready, "{}", scene.lab.c.describe());
+
+    let line = scene.lab.connect(gateway);
+    assert_eq!(text(ask(&mut scene.lab, line, "AUTH app any")), "OK");
+    ask(&mut scene.lab, line, "MULTI");
+    ask(&mut scene.lab, line, &format!("SET {key} 1"));
+    let job = format!("INCR {key}");
+    scene.lab.post(line, &[b"QADD", queue.as_bytes(), job.as_bytes(), b"CALL", b"DELAY", b"600000"]);
+    assert_eq!(text(scene.lab.hear(line)), "QUEUED");
+    let reply = ask(&mut scene.lab, line, "EXEC");
+
+    scene.lab.run_for(10 * SECOND);
+    let written = scene.ask(gateway, &format!("EXISTS {key} {queue}")).and_then(|count| count.as_int());
+    violation(written == Some(2), Promise::Heals, format!("EXEC is {reply:?}, and {written:?} keys exist"))
 }

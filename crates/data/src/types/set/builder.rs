@@ -46,7 +46,7 @@ impl Builder for SetBuilder {
             LAYOUT_PACKED => Repr::Packed(members),
             LAYOUT_HASHED => {
                 let entry = |member| Entry::new(rules.hash(member), member, b"");
-                Repr::Hashed(Box::new(Hashed::from_ordered(members.iter().map(entry).collect())?))
+                Repr::Hashed(Box::new(Hashed::from_decoded(&rules, members.iter().map(entry).collect())?))
             }
             _ => return None,
         };

@@ -16,6 +16,7 @@ use self::two_phase_commit::number;
 use super::permissions::is_hash;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
+use crate::state::catalog::settings::SHARD;
 use crate::state::catalog::users::{DEFAULT_NAME, PASSWORD_SETTING};
 use crate::state::observers::change_capture::{Capture, CaptureTarget};
 use crate::state::patterns::blocked_clients::{BlockedId, UnblockReason};
@@ -40,7 +41,15 @@ pub(super) fn bootstrap(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result
     }
     check_names(settings.iter().map(|[name, _]| *name))?;
     settings.iter().try_for_each(check_password)?;
-    if !ctx.keyspace.bootstrap(hash_key, cluster_id) {
+
+    // A log that has lost its bootstrap may have accepted writes since (R145).
+    let may_have_keys = ctx.keyspace.level().bootstraps_with_keys
+        && settings.iter().any(|[name, _]| *name == SHARD.as_bytes());
+    let is_done = match may_have_keys {
+        true => ctx.keyspace.bootstrap_with_keys(hash_key, cluster_id),
+        false => ctx.keyspace.bootstrap(hash_key, cluster_id),
+    };
+    if !is_done {
         return Err(BOOTSTRAPPED);
     }
     for [name, value] in settings {

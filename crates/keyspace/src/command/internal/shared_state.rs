@@ -3,7 +3,8 @@
 //!
 //! Log 0 has the valid *definitions*: parameters, captures, users, search indexes and functions. The one
 //! exception is a capture into a stream. It ends with the stream, and at first only the log of that stream
-//! knows it.
+//! knows it. If another log has counted more changes of the definitions, log 0 has lost some, and only the
+//! operator may accept that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,13 +14,17 @@ use quorate_data::rdb;
 use quorate_inject::{Bug, is_injected};
 use quorate_script::Sha;
 
+use super::participant::{Step, take_step};
 use super::slot_migration::put;
+use super::two_phase_commit::number;
+use crate::command::Change;
+use crate::command::routing::{changes_definitions, resolve_any};
 use crate::state::catalog::search_indexes::Catalog;
-use crate::state::catalog::settings::is_common;
+use crate::state::catalog::settings::{DEFINITION_CHANGES, is_common};
 use crate::state::catalog::users::{Acl, put_users};
 use crate::state::keyspace::Keyspace;
 use crate::state::observers::change_capture::{self, Capture, CaptureTarget};
-use crate::state::sharding::slot_map::SlotMap;
+use crate::state::sharding::slot_map::{SHARDS_MAX, SlotMap};
 
 type Captures = BTreeMap<String, Capture>;
 
@@ -42,6 +47,16 @@ struct Definitions {
     libraries: Option<Vec<Sha>>,
 }
 
+/// Whether a setting belongs to [`Definitions::parameters`].
+fn is_parameter(name: &str) -> bool {
+    name == DEFINITION_CHANGES || (is_common(name.as_bytes()) && !name.starts_with(change_capture::PREFIX))
+}
+
+/// How many changes of the definitions a log with these settings has applied.
+fn change_count(settings: &BTreeMap<String, Vec<u8>>) -> u64 {
+    settings.get(DEFINITION_CHANGES).and_then(|count| number(count).ok()).unwrap_or(0)
+}
+
 /// How a log differs from the others. That is normal only while a transaction commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogDifference {
@@ -57,6 +72,8 @@ pub enum LogDifference {
         /// The number of the log.
         log: usize,
     },
+    /// Log 0 lacks a change of the definitions that another log has.
+    LostDefinitions,
 }
 
 impl LogDifference {
@@ -64,13 +81,14 @@ impl LogDifference {
     /// known to have lost entries itself, because its definitions may then be the outdated ones.
     #[must_use]
     pub fn repairable_logs(differences: &BTreeSet<Self>) -> Vec<usize> {
-        if differences.iter().any(|difference| matches!(difference, Self::Slots { log: 0, .. })) {
+        let is_of_log_0 = |it: &Self| matches!(it, Self::Slots { log: 0, .. } | Self::LostDefinitions);
+        if differences.iter().any(is_of_log_0) {
             return Vec::new();
         }
 
         let log_of = |difference: &Self| match difference {
             Self::Definitions { log } => Some(*log),
-            Self::Slots { .. } => None,
+            Self::Slots { .. } | Self::LostDefinitions => None,
         };
         differences.iter().filter_map(log_of).collect()
     }
@@ -85,7 +103,8 @@ impl LogDifference {
     #[must_use]
     pub fn warning(differences: &BTreeSet<Self>) -> Option<String> {
         let texts = Vec::from_iter(differences.iter().map(Self::to_string));
-        let needs_recovery = differences.iter().any(Self::is_of_slots);
+        let needs_recovery =
+            differences.iter().any(|difference| !matches!(difference, Self::Definitions { .. }));
         let advice = if needs_recovery { "Run QUORATE RECOVER ACCEPT-LOSS: see" } else { "See" };
         (!texts.is_empty()).then(|| format!("{}. {advice} the runbook \"Volume restore\"", texts.join("; ")))
     }
@@ -100,6 +119,9 @@ impl fmt::Display for LogDifference {
             Self::Definitions { log } => {
                 write!(f, "log {log} has other users, functions, captures, indexes or parameters than log 0")
             }
+            Self::LostDefinitions => {
+                write!(f, "log 0 has lost a change of users, functions, captures, indexes or parameters")
+            }
         }
     }
 }
@@ -107,7 +129,7 @@ impl fmt::Display for LogDifference {
 /// Why the logs cannot get a common slot map. A retry does not help.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResyncRefusal {
-    /// A log has lost even its bootstrap, and has keys. Only an empty log can be bootstrapped.
+    /// A log has lost even its bootstrap, and has keys that it cannot keep.
     #[error(
         "log {0} was restored to before its first entries, and has accepted writes since. To continue, stop \
          its nodes and name them as lost. That discards all keys of the log, including the writes that it \
@@ -136,8 +158,8 @@ fn stranded_keys_alternative(log: usize) -> &'static str {
     ". Or stop the nodes of that log, name them as lost, and restore its keys from their data directories"
 }
 
-/// The last comparison of each log's value with that of log 0. It keeps both values, so that no other value
-/// gets the address of one.
+/// The last comparison of the values of each pair of logs. It keeps both values, so that no other value gets
+/// the address of one.
 struct Verdicts<T>(BTreeMap<usize, ([Arc<T>; 2], bool)>);
 
 impl<T> Default for Verdicts<T> {
@@ -147,8 +169,8 @@ impl<T> Default for Verdicts<T> {
 }
 
 impl<T: PartialEq> Verdicts<T> {
-    fn are_equal(&mut self, log: usize, own: &Arc<T>, valid: &Arc<T>) -> bool {
-        if let Some(([last_own, last_valid], verdict)) = self.0.get(&log)
+    fn are_equal(&mut self, pair: usize, own: &Arc<T>, valid: &Arc<T>) -> bool {
+        if let Some(([last_own, last_valid], verdict)) = self.0.get(&pair)
             && Arc::ptr_eq(last_own, own)
             && Arc::ptr_eq(last_valid, valid)
         {
@@ -156,7 +178,7 @@ impl<T: PartialEq> Verdicts<T> {
         }
 
         let verdict = own == valid;
-        self.0.insert(log, ([own.clone(), valid.clone()], verdict));
+        self.0.insert(pair, ([own.clone(), valid.clone()], verdict));
         verdict
     }
 }
@@ -191,8 +213,30 @@ impl LogComparator {
             if log > 0 && logs.is_bootstrapped(log) && !self.has_valid_definitions(logs, log, newest) {
                 found.insert(LogDifference::Definitions { log });
             }
+            if change_count(&state.definitions.parameters) > change_count(&logs.0[0].definitions.parameters) {
+                found.insert(LogDifference::LostDefinitions);
+            }
         }
         found
+    }
+
+    /// Whether `log` gives the steps of a transaction the same meaning as `base`, with whose definitions the
+    /// transaction has run. Both must be locked, and each comes with its number.
+    ///
+    /// Captures may differ, because one ends in the log of its stream first. The count of changes covers
+    /// them, and the functions of a non-hosted log.
+    pub fn agree(&mut self, (first, base): (usize, &Keyspace), (other, log): (usize, &Keyspace)) -> bool {
+        let pair = first * SHARDS_MAX + other;
+        let has_libraries = base.is_metadata_only()
+            || log.is_metadata_only()
+            || base.library_hashes().eq(log.library_hashes());
+
+        base.shard() == first
+            && log.shard() == other
+            && base.shared_parameters().eq(log.shared_parameters())
+            && self.users.are_equal(pair, &log.meta.users, &base.meta.users)
+            && self.indexes.are_equal(pair, &log.meta.indexes, &base.meta.indexes)
+            && has_libraries
     }
 
     fn has_valid_definitions(&mut self, logs: &LogStates, log: usize, newest: &SlotMap) -> bool {
@@ -228,6 +272,7 @@ impl LogStates {
 
     /// The slot map that all logs get in a recovery. It follows `newest`, and returns keys to the source of
     /// a migration that both its logs have lost. `has_keys` is asked of a log that is not bootstrapped.
+    /// `bootstraps_with_keys` is that flag of the cluster version.
     ///
     /// # Errors
     /// If the recovery would remove the only copy of some keys.
@@ -235,11 +280,8 @@ impl LogStates {
         &self,
         newest: &SlotMap,
         has_keys: impl Fn(usize) -> bool,
+        bootstraps_with_keys: bool,
     ) -> Result<SlotMap, ResyncRefusal> {
-        if let Some(log) = (0..self.0.len()).find(|log| !self.is_bootstrapped(*log) && has_keys(*log)) {
-            return Err(ResyncRefusal::NotBootstrapped(log));
-        }
-
         // Without a map, log 0 has all keys.
         let undivided = SlotMap::default();
         let own = Vec::from_iter(self.0.iter().enumerate().map(|(log, state)| {
@@ -247,8 +289,17 @@ impl LogStates {
         }));
 
         // Another node may have heard of one more change from a leader that is lost.
-        let kept = newest.after_lost_change().keeping_keys(&own);
-        kept.map_err(|keys| ResyncRefusal::StrandedKeys { log: keys.shard, slots: keys.slots })
+        let next = newest.after_lost_change();
+        let kept = next.keeping_keys(&own);
+        let kept = kept.map_err(|keys| ResyncRefusal::StrandedKeys { log: keys.shard, slots: keys.slots })?;
+
+        // Clients have written to such a log by the newest map. If slots return to their source, two logs may
+        // have keys in them.
+        let may_keep_keys = bootstraps_with_keys && kept == next;
+        match (0..self.0.len()).find(|log| !self.is_bootstrapped(*log) && has_keys(*log)) {
+            Some(log) if !may_keep_keys => Err(ResyncRefusal::NotBootstrapped(log)),
+            _ => Ok(kept),
+        }
     }
 
     /// Whether no log has changed its definitions since `earlier`.
@@ -361,20 +412,56 @@ impl Keyspace {
     /// This log's copy of the shared state. It is cheap to compare with an earlier copy of the same log.
     #[must_use]
     pub fn shared_state(&self) -> SharedState {
-        let is_parameter =
-            |name: &str| is_common(name.as_bytes()) && !name.starts_with(change_capture::PREFIX);
-        let parameters = self.meta.metadata.iter().filter(|(name, _)| is_parameter(name));
+        let parameters = self.shared_parameters();
         let captures = self.events.cdc.captures.iter();
-        let libraries = self.scripts.libraries.values().map(|library| library.sha);
 
         let definitions = Definitions {
             parameters: parameters.map(|(name, value)| (name.clone(), value.clone())).collect(),
             captures: captures.map(|it| (Capture::name(it.db, &it.key), it.clone())).collect(),
             users: self.meta.users.clone(),
             indexes: self.meta.indexes.clone(),
-            libraries: (!self.is_metadata_only()).then(|| libraries.collect()),
+            libraries: (!self.is_metadata_only()).then(|| self.library_hashes().collect()),
         };
         SharedState { shard: self.shard(), slot_map: self.slot_map.clone(), definitions }
+    }
+
+    fn shared_parameters(&self) -> impl Iterator<Item = (&String, &Vec<u8>)> {
+        self.meta.metadata.iter().filter(|(name, _)| is_parameter(name))
+    }
+
+    fn library_hashes(&self) -> impl Iterator<Item = Sha> {
+        self.scripts.libraries.values().map(|library| library.sha)
+    }
+
+    /// Whether a step flushes a database that has search indexes.
+    fn may_drop_indexes(&self, step: &Step<'_>) -> bool {
+        match resolve_any(&step.args).map(|command| command.effects.change) {
+            Some(Change::FlushAll) => !self.meta.indexes.is_empty(),
+            Some(Change::FlushDb) => self.meta.indexes.iter().any(|(db, _)| db == step.db),
+            _ => false,
+        }
+    }
+
+    /// If the writes of a transaction change the definitions, adds a step that counts this in each log. All
+    /// logs must be locked, and must [agree](LogComparator::agree) with this one.
+    pub fn count_definition_change(&self, writes: &mut BTreeMap<usize, Vec<u8>>) {
+        let has_change = |steps: &Vec<u8>| {
+            let mut rest = &steps[..];
+            std::iter::from_fn(|| take_step(&mut rest).ok().flatten())
+                .any(|step| changes_definitions(&step.args) || self.may_drop_indexes(&step))
+        };
+        let is_in_all_logs = writes.len() > 1 && writes.len() == self.shard_count();
+        if !self.level().counts_definition_changes || !is_in_all_logs || !writes.values().any(has_change) {
+            return;
+        }
+
+        let count = (change_count(&self.meta.metadata) + 1).to_string();
+        let mut step = Vec::new();
+        put(&mut step, 0, &[b"\0directory.set", DEFINITION_CHANGES.as_bytes(), count.as_bytes()]);
+        // It comes first, because later steps may run as a user.
+        for steps in writes.values_mut() {
+            *steps = [&step[..], &steps[..]].concat();
+        }
     }
 
     /// The steps that give `log` the definitions of this state, which must be that of log 0. `logs` must have
@@ -396,8 +483,11 @@ impl Keyspace {
         put_settings(&mut steps, &own.parameters, &valid.parameters);
 
         // Only this command also removes the jobs, sessions and cache leases of a user.
-        for user in own.users.iter().filter(|user| valid.users.by_number(user.number()).is_none()) {
-            put(&mut steps, 0, &[b"ACL", b"DELUSER", user.name()]);
+        for user in own.users.iter() {
+            // Log 0 may have lost this user, and given its number to another.
+            if valid.users.by_number(user.number()).is_none_or(|other| other.name() != user.name()) {
+                put(&mut steps, 0, &[b"ACL", b"DELUSER", user.name()]);
+            }
         }
         let own_map = logs.0[log].slot_map.as_deref().filter(|_| own.users != valid.users);
         if let Some(slot_map) = slot_map.or(own_map) {

@@ -115,6 +115,34 @@ impl Keyspace {
         steps
     }
 
+    /// Like [`Self::bootstrap`], but existing keys stay. They and their elements are placed by the hash key,
+    /// so each value is rebuilt.
+    pub(super) fn bootstrap_with_keys(&mut self, hash_key: [u8; 16], cluster_id: [u8; 16]) -> bool {
+        if self.cluster_id().is_some() || cluster_id == [0; 16] {
+            return false;
+        }
+
+        let mut records = Vec::new();
+        for (db, database) in self.databases.iter().enumerate() {
+            for (_, record) in database.table.iter_from(0) {
+                let mut value = Vec::new();
+                put_whole(&mut value, &record.value);
+                records.push((db, record.key.as_bytes().to_vec(), record.expire_at_ms(), value));
+            }
+        }
+        records.sort_unstable();
+        records.iter().for_each(|(db, key, ..)| self.migrate_out(*db, key));
+
+        let is_done = self.bootstrap(hash_key, cluster_id);
+        let mut rules = self.settings.rules;
+        rules.rehashes = true;
+        for (db, key, expire_at_ms, value) in records {
+            let value = take_whole(&value, &rules).expect("the value was just encoded");
+            self.migrate_in(db, &key, value, expire_at_ms);
+        }
+        is_done
+    }
+
     /// The start of a migration leg that has about `bytes` bytes now, in whole slots. Needs no lock.
     ///
     /// # Errors

@@ -14,11 +14,15 @@ const DEPTH_MAX: usize = 500;
 /// its slots when it is emptied, and a result can contain it any number of times.
 const SPARE_SLOTS_MAX: usize = 1 << 26;
 
+/// The most bytes that the errors within a result may have. Only the code of an error counts towards the size
+/// of a reply, and a result can contain one error any number of times.
+const ERROR_BYTES_MAX: usize = 64 << 20;
+
 /// Writes the result of a script as a reply. With `resp3` (after `redis.setresp(3)`) a boolean stays a
 /// boolean; otherwise it becomes 1 or null.
 ///
 /// # Errors
-/// If Lua runs out of memory, or a map or a set is refused. Part of the reply may have been written.
+/// If Lua runs out of memory, or the result exceeds a limit. Part of the reply may have been written.
 pub(crate) fn to_reply(
     value: ScriptValue<'_>,
     resp3: bool,
@@ -34,6 +38,7 @@ pub(crate) fn to_reply(
             skips_markers_of_arrays: level.charges_commands,
             has_whole_doubles: level.converts_numbers_as_redis,
             spare_slots: 0,
+            error_bytes: 0,
             reply,
         }
         .put(value, 0)?,
@@ -53,6 +58,8 @@ struct Writer<'a, 'b> {
     has_whole_doubles: bool,
     /// What counts towards [`SPARE_SLOTS_MAX`] so far.
     spare_slots: usize,
+    /// What counts towards [`ERROR_BYTES_MAX`] so far.
+    error_bytes: usize,
     reply: &'a mut Reply<'b>,
 }
 
@@ -93,6 +100,10 @@ impl Writer<'_, '_> {
     /// such field.
     fn put_marked(&mut self, table: &Table, depth: usize) -> mlua::Result<bool> {
         if let Value::String(text) = table.raw_get::<Value>("err")? {
+            self.error_bytes += text.as_bytes().len();
+            if self.level.charges_actual_lua_work && self.error_bytes > ERROR_BYTES_MAX {
+                return Err(mlua::Error::runtime("the errors in the result are too long"));
+            }
             self.reply.error(&CommandError::new(text.to_string_lossy()));
             return Ok(true);
         }

@@ -232,15 +232,36 @@ impl Regions {
 
         let service = self.service();
         let routes_sessions = self.follows_merge_rules;
+        let awaited = self.awaited_member();
         let old = &self.placement;
         let has_changed = old.table.id != progress.table.id
             || old.service != service
-            || old.routes_sessions != routes_sessions;
+            || old.routes_sessions != routes_sessions
+            || old.awaited != awaited;
         if has_changed {
-            self.placement =
-                Arc::new(Placement { me, table: progress.table.clone(), service, routes_sessions });
+            let table = progress.table.clone();
+            self.placement = Arc::new(Placement { me, table, service, routes_sessions, awaited });
         }
         has_changed
+    }
+
+    /// After this region has taken over from the primary: a member that has not confirmed that. Only it may
+    /// have the last users, functions and indexes of the lost primary, which any change here would replace.
+    /// Its confirmation is applied after them.
+    fn awaited_member(&self) -> Option<RegionId> {
+        let progress = &self.live.progress;
+        let epoch = progress.table.id.epoch;
+
+        // Once the definitions have been sent in this epoch, they outrank those of the lost primary. Below
+        // cluster version 9, the takeover itself sends them.
+        let (sent_with, _) = self.core.config_stamp;
+        if progress.table.primary != self.core.me || sent_with.epoch >= epoch {
+            return None;
+        }
+
+        let is_in_older_epoch =
+            |id: &RegionId| progress.peers.get(id).is_none_or(|peer| peer.last.table.epoch < epoch);
+        progress.unconfirmed(self.core.me).find(is_in_older_epoch)
     }
 
     fn service(&self) -> Service {

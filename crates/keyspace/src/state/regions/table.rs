@@ -138,6 +138,8 @@ pub struct Placement {
     pub(crate) service: Service,
     /// Of several writers, only one runs the requests of a ONCE session (R208).
     pub(crate) routes_sessions: bool,
+    /// In a new primary region: a member that may have later users, functions or indexes.
+    pub(crate) awaited: Option<RegionId>,
 }
 
 /// The regions in which a command or a transaction may run.
@@ -148,6 +150,8 @@ pub struct Scope {
     pub(crate) waits: bool,
     /// The writers of one of its keys are changing.
     is_changing: bool,
+    /// It changes users, functions or indexes.
+    pub(crate) defines: bool,
     /// The slot of the region that has opened its ONCE session.
     session: Option<u32>,
 }
@@ -155,12 +159,17 @@ pub struct Scope {
 impl Scope {
     /// The scope of a command without keys.
     pub const ANYWHERE: Self =
-        Self { regions: RegionSet::ALL, waits: false, is_changing: false, session: None };
+        Self { regions: RegionSet::ALL, waits: false, is_changing: false, defines: false, session: None };
 
     /// The scope of a command that must run in this region.
     #[must_use]
     pub fn only(region: RegionId) -> Self {
         Self { regions: RegionSet::of([region]), ..Self::ANYWHERE }
+    }
+
+    /// This scope, for a command that changes users, functions or indexes.
+    pub(crate) fn defining(self) -> Self {
+        Self { defines: true, ..self }
     }
 
     /// The scope of a request of this ONCE session.
@@ -175,6 +184,7 @@ impl Scope {
             regions: RegionSet(self.regions.0 & other.regions.0),
             waits: self.waits || other.waits,
             is_changing: self.is_changing || other.is_changing,
+            defines: self.defines || other.defines,
             session: self.session.or(other.session),
         }
     }
@@ -185,7 +195,8 @@ impl Scope {
 pub enum Destination {
     /// In this region.
     Here,
-    /// In this region, once the former writers of its keys have confirmed that they have stopped (R174).
+    /// In this region, once the former writers of its keys have confirmed that they have stopped (R174). A
+    /// change of users, functions or indexes waits for the members to confirm a takeover from the primary.
     Wait,
     /// In another region.
     Region(RegionId),
@@ -222,7 +233,7 @@ impl Placement {
         };
         let is_changing = self.may_have_other_writers(key, regions);
         let waits = is_changing && !self.table.previous.iter().all(|rules| may_go_on(rules.writers(key)));
-        Scope { regions, waits, is_changing, session: None }
+        Scope { regions, waits, is_changing, ..Scope::ANYWHERE }
     }
 
     /// Whether some member may still follow rules by which a key has other writers than these.
@@ -253,6 +264,7 @@ impl Placement {
             None => Destination::Nowhere,
             Some(region) if region != self.me => Destination::Region(region),
             Some(_) if scope.waits => Destination::Wait,
+            Some(_) if scope.defines && self.awaited.is_some() => Destination::Wait,
             // The result of an earlier attempt may still be on its way from a former writer (R208).
             Some(_) if scope.is_changing && scope.session.is_some() => Destination::Wait,
             Some(_) => Destination::Here,

@@ -192,6 +192,13 @@ impl Configured {
                     entry.base = None;
                     Some(not_applied(&name, "a command may have undone this change while the node was down"))
                 }
+                Action::Apply if node.shards.has_outdated_log() && self.check(node, &name).is_ok() => {
+                    // Nothing was applied yet. The cluster's values may change during the wait, so all
+                    // settings are compared again.
+                    node.shards.wait_for_all_logs(&name).await;
+                    self.warnings.borrow_mut().clear();
+                    return Box::pin(self.reconcile(node)).await;
+                }
                 Action::Apply => {
                     let applied = self.apply(node, &name).await;
                     has_applied |= applied.is_ok();
@@ -235,8 +242,8 @@ impl Configured {
         }
     }
 
-    /// Writes a changed setting to the log. The error is the warning.
-    async fn apply(&self, node: &Node, name: &str) -> Result<(), String> {
+    /// Checks that a start may change a setting. The error is the warning.
+    fn check(&self, node: &Node, name: &str) -> Result<(), String> {
         let is_of_default = name == PASSWORD || name == user_setting(DEFAULT_USER);
         if is_of_default && configured_users(&node.config).allows_anonymous() {
             return Err(not_applied(name, "a restart never removes the password"));
@@ -250,8 +257,21 @@ impl Configured {
                  created: restore the old value"
             ));
         }
+        Ok(())
+    }
+
+    /// Writes a changed setting to the log. The error is the warning.
+    async fn apply(&self, node: &Node, name: &str) -> Result<(), String> {
+        self.check(node, name)?;
+
         let answer = match node.config.users().iter().find(|user| user_setting(&user.name) == name) {
-            Some(user) => write_user(&node.replica, user).await,
+            Some(user) => {
+                // The log would skip the user, and still reply with OK.
+                if let Some(placement) = node.placement() {
+                    placement.check_has_definitions().map_err(|why| not_applied(name, why.text()))?;
+                }
+                write_user(&node.replica, user).await
+            }
             None => {
                 let pair = configured_parameters(&node.config).into_iter().find(|(given, _)| *given == name);
                 let value = pair.map(|(_, value)| value).unwrap_or_default();
