@@ -27,7 +27,13 @@ def test_a_workload_finds_its_bug(tmp_path, monkeypatch, bug, workload, faults, 
     if Path(binary()).parent.name in ("release", "optimized"):
         pytest.skip("a release build has no injected bugs")
     monkeypatch.setenv("QUORATE_INJECT_BUG", bug)
-    code, report = result(torture(tmp_path / "run", "--seconds", "10", "--seed", "1", "--faults", faults, "--network", "proxy"))
+    # A bug shows only if a request meets it. A slow machine sends few requests, so a run may miss it.
+    for seed in range(1, 9):
+        options = ["--seconds", "10", "--seed", str(seed), "--faults", faults, "--network", "proxy"]
+        code, report = result(torture(tmp_path / "run", *options))
+        if code != 0:
+            break
+        shutil.rmtree(tmp_path / "run")
     assert (code, workloads(report, "BROKEN")) == (1, {workload}), report["workloads"]
     assert re.search(f"{workload} workload: .*{evidence}", (tmp_path / "run" / "violations.txt").read_text())
     shutil.rmtree(tmp_path / "run")

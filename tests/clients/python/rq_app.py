@@ -60,7 +60,8 @@ def main():
     finally:
         for process in workers:
             process.terminate()
-        codes = [process.wait(30) for process in workers]
+        # RQ unsubscribes before it stops its subscriber thread, which may have begun another wait of 60 s.
+        codes = [process.wait(75) for process in workers]
     assert codes == [0, 0], codes
     play.end(jobs=len(added))
 
