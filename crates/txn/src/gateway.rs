@@ -105,6 +105,9 @@ impl Gateway {
     /// Whether these logs have the users of log 0, so that queues may arrive in them. A log removes the jobs
     /// of a user that it lacks (R145). The answer stays true only under a lock in each, and in log 0.
     pub fn has_common_users(&self, logs: impl IntoIterator<Item = usize>) -> bool {
+        // Otherwise the migration would wait for the repair, which hides that bug.
+        quorate_inject::inject!(NewShardWithoutUsers => return true);
+
         let users_of = |log: usize| self.shards.opened()[log].with_keyspace(|k| k.users().clone());
         let valid = users_of(0);
 

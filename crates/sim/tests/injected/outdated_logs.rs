@@ -12,7 +12,7 @@ use super::scale_out::{Scene, violation};
 pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::ResyncSkipsCaptures, the_surviving_copy_lacks_a_capture, 1),
     (Bug::OutdatedLogUnnoticed, a_restored_group_lacks_a_capture, 1),
-    (Bug::CommitAcrossDefinitions, a_restored_group_lacks_the_user_of_a_transaction, 1),
+    (Bug::CommitAcrossDefinitions, a_restored_group_lacks_the_user_of_a_job, 1),
 ];
 
 /// Starts a capture into a stream of the group that does not host `log`.
@@ -78,29 +78,26 @@ fn a_restored_group_lacks_a_capture(seed: u64) -> Vec<Violation> {
     check_capture(&mut scene, log, writer)
 }
 
-/// The transaction is sent as soon as a node is ready, which is before the repair.
-fn a_restored_group_lacks_the_user_of_a_transaction(seed: u64) -> Vec<Violation> {
+/// A queue is renamed into the restored log as soon as a node is ready, which is before the repair. A log
+/// removes the jobs of a user that it lacks.
+fn a_restored_group_lacks_the_user_of_a_job(seed: u64) -> Vec<Violation> {
     let mut scene = Scene::new(seed, 6, Settings::default());
+    let queue = key_in(0, "jobs");
     let log = restore_group(&mut scene, |scene, _| {
         assert_eq!(text(scene.ask(1, "ACL SETUSER app on nopass ~* +@all")), "OK");
+        let line = scene.lab.connect(1);
+        assert_eq!(text(ask(&mut scene.lab, line, "AUTH app any")), "OK");
+        scene.lab.post(line, &[b"QADD", queue.as_bytes(), b"INCR done", b"CALL", b"DELAY", b"10000"]);
+        scene.lab.hear(line);
         scene.lab.run_for(100 * MS);
     });
-    let gateway = scene.hosts[3 - log][0];
-    let (key, queue) = (key_in(0, "order"), key_in(log, "jobs"));
 
+    let gateway = scene.hosts[3 - log][0];
     let is_ready = scene.lab.run_until(|c| c.not_ready(gateway).is_none(), 30 * SECOND);
     assert!(is_ready, "{}", scene.lab.c.describe());
+    assert_eq!(text(scene.ask(gateway, &format!("RENAME {queue} {}", key_in(log, "jobs")))), "OK");
 
-    let line = scene.lab.connect(gateway);
-    assert_eq!(text(ask(&mut scene.lab, line, "AUTH app any")), "OK");
-    ask(&mut scene.lab, line, "MULTI");
-    ask(&mut scene.lab, line, &format!("SET {key} 1"));
-    let job = format!("INCR {key}");
-    scene.lab.post(line, &[b"QADD", queue.as_bytes(), job.as_bytes(), b"CALL", b"DELAY", b"600000"]);
-    assert_eq!(text(scene.lab.hear(line)), "QUEUED");
-    let reply = ask(&mut scene.lab, line, "EXEC");
-
-    scene.lab.run_for(10 * SECOND);
-    let written = scene.ask(gateway, &format!("EXISTS {key} {queue}")).and_then(|count| count.as_int());
-    violation(written == Some(2), Promise::Heals, format!("EXEC is {reply:?}, and {written:?} keys exist"))
+    scene.lab.run_for(15 * SECOND);
+    let runs = text(scene.ask(gateway, "GET done"));
+    violation(runs == "1", Promise::Heals, format!("the counter of the job is {runs}"))
 }
