@@ -229,7 +229,7 @@ impl LogComparator {
         let pair = first * SHARDS_MAX + other;
         let has_libraries = base.is_metadata_only()
             || log.is_metadata_only()
-            || base.library_hashes().eq(log.library_hashes());
+            || base.hashes_of_libraries().eq(log.hashes_of_libraries());
 
         base.shard() == first
             && log.shard() == other
@@ -420,7 +420,7 @@ impl Keyspace {
             captures: captures.map(|it| (Capture::name(it.db, &it.key), it.clone())).collect(),
             users: self.meta.users.clone(),
             indexes: self.meta.indexes.clone(),
-            libraries: (!self.is_metadata_only()).then(|| self.library_hashes().collect()),
+            libraries: (!self.is_metadata_only()).then(|| self.hashes_of_libraries().collect()),
         };
         SharedState { shard: self.shard(), slot_map: self.slot_map.clone(), definitions }
     }
@@ -429,7 +429,7 @@ impl Keyspace {
         self.meta.metadata.iter().filter(|(name, _)| is_parameter(name))
     }
 
-    fn library_hashes(&self) -> impl Iterator<Item = Sha> {
+    fn hashes_of_libraries(&self) -> impl Iterator<Item = Sha> {
         self.scripts.libraries.values().map(|library| library.sha)
     }
 
