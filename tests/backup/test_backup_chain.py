@@ -74,6 +74,7 @@ def test_a_restore_points_out_the_backup_key_of_its_state(make_cluster, tmp_path
     saving(make_cluster([f"backup-encrypt-to={key}"]), tmp_path / "backups")
     code, text = run("restore", tmp_path / "backups", *identity(tmp_path, 0), "--data-dir", tmp_path / "new")
     assert code == 0 and advice in text, text
+    assert "takes no backups until you set backup-to" in text
 
 
 def test_other_keys_begin_a_base_backup_and_so_does_a_command(make_cluster, tmp_path):

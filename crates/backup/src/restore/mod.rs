@@ -272,17 +272,22 @@ fn lift_memory_limit(state: &mut Keyspace) -> Option<String> {
     ))
 }
 
-/// Advice about `backup-encrypt-to`. The state may be from before a key was set or replaced.
-fn encryption_advice(state: &Keyspace) -> &'static str {
+/// Advice about `backup-to`, which a restore clears, and about `backup-encrypt-to`. The state may be from
+/// before a key was set or replaced.
+fn backup_advice(state: &Keyspace) -> String {
     let is_set = |name| state.metadata().get(name).is_some_and(|value| !value.is_empty());
-    if is_set("config.backup-encrypt-to") {
+    let had_backups = is_set("config.backup-to");
+    let location =
+        if had_backups { "\nThe new cluster takes no backups until you set backup-to." } else { "" };
+    let encryption = if is_set("config.backup-encrypt-to") {
         "\nThe new cluster has the backup-encrypt-to of the restored state. If you have replaced a key since \
          then, set the current keys before you set backup-to."
-    } else if is_set("config.backup-to") {
+    } else if had_backups {
         "\nThe new cluster has no backup-encrypt-to. To encrypt its backups, set it before you set backup-to."
     } else {
         ""
-    }
+    };
+    [location, encryption].concat()
 }
 
 /// Creates the data directory of the first node of a new cluster. Returns instructions for the operator.
@@ -293,13 +298,13 @@ pub(crate) fn create_cluster(
     predecessor: Option<Predecessor>,
 ) -> anyhow::Result<String> {
     let memory_advice = lift_memory_limit(&mut state).unwrap_or_default();
-    let key_advice = encryption_advice(&state);
+    let backup_advice = backup_advice(&state);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let new = runtime.block_on(restore_replacing(env, state, dir, predecessor))?;
     Ok(format!(
         "{dir} is now the data directory of node {}, the only one of the new cluster {:016x}. Start it with \
          `quorate server --data-dir {dir}` and its own --listen. Other nodes --join it with empty data \
-         directories and a copy of its cluster-secret.{key_advice}{memory_advice}",
+         directories and a copy of its cluster-secret.{backup_advice}{memory_advice}",
         new.node_id,
         new.cluster,
         dir = dir.display(),
