@@ -1,5 +1,5 @@
 //! The replica of a witness (R50). It executes and proposes nothing. It fetches settings and users from other
-//! nodes, and purges only entries that the data voters have.
+//! nodes, and purges only entries that a data voter has.
 
 use std::io;
 use std::time::Duration;

@@ -350,7 +350,7 @@ impl Reader<'_> {
         let lists: Vec<String> = lists.map(|(what, names)| format!("{what}: {}", names.join(", "))).collect();
         if !lists.is_empty() {
             notes.push(format!(
-                "without effect here, docs/reference/parameters.md says why. {}",
+                "without effect here, docs/reference/redis-configuration.md says why. {}",
                 lists.join(". ")
             ));
         }
