@@ -223,6 +223,8 @@ def test_a_log_without_a_majority_raises_a_warning_and_the_other_is_still_backed
     (tmp_path / "backups").mkdir()
     rest[0].call("CONFIG", "SET", "backup-to", tmp_path / "backups")
     ship(*six.nodes)
+    (last_replica,) = (node for node in rest if node not in healthy)
+    end = last_replica.digest(log)[0]
     for node in lost:
         node.kill()
     text = f"log {log} does not answer, so the backups"
@@ -234,6 +236,9 @@ def test_a_log_without_a_majority_raises_a_warning_and_the_other_is_still_backed
     for node in healthy:
         node.launch()
     eventually(lambda: healthy[0].call("DEL", key) is not None, "the other log accepts writes", timeout=90)
+    _, digest = last_replica.call("QUORATE", "BACKUP", "POSITION", end, log)
+    for node in healthy:
+        eventually(lambda node=node: node.call("QUORATE", "BACKUP", "POSITION", end, log)[1] == digest, f"{node} could be the shipper")
 
     def is_saved():
         return f" {len(KEYS) - 1} keys" in run("restore", tmp_path / "backups")[1]

@@ -25,6 +25,7 @@ mod tasks;
 mod view;
 
 use std::io;
+use std::sync::atomic::AtomicU16;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -75,6 +76,8 @@ struct NodeShared {
     clock: Option<Arc<Clock>>,
     /// The peers of shard 0.
     peers: Option<Peers>,
+    /// The cluster version of shard 0. `None` in that shard itself.
+    shard_zero_level: Option<Arc<AtomicU16>>,
     /// When the lease promises of this node's earlier runs have ended.
     promises_end: Option<quorate_env::Instant>,
     progress: Arc<ApplyProgress>,

@@ -70,7 +70,7 @@ impl Consensus {
     /// Whether all members take part in the mechanisms of this module.
     #[must_use]
     pub fn shares_unshipped_log(&self) -> bool {
-        self.level() >= SINCE_LEVEL
+        self.supported_level() >= SINCE_LEVEL
     }
 
     /// The last entry of this shard that is in the backup location, as far as this node has heard.
@@ -140,7 +140,11 @@ impl Consensus {
 
     /// The running digest at a committed index, from another member.
     pub(crate) async fn digest_from_other_member(&self, index: u64) -> Option<u64> {
-        let mut reports = self.ask_about(index, self.other_members(), REQUEST_TIMEOUT);
+        // Without a leader, a non-hosting node may know only members that have long since been replaced.
+        let is_non_hosting = self.host_state.leader_view().is_some();
+        let members = if is_non_hosting { self.peers.all() } else { self.other_members() };
+
+        let mut reports = self.ask_about(index, members, REQUEST_TIMEOUT);
         while let Some(report) = reports.next().await {
             // The entry identifies the position too, so a member that has it ends the wait for those that are
             // down.

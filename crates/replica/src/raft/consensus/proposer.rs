@@ -170,6 +170,13 @@ impl Consensus {
         self.proposer.level.load(Ordering::Relaxed)
     }
 
+    /// A cluster version that all members support. [`Self::level`] may be much lower on a non-hosting node
+    /// that has not heard from a leader since its start, because its snapshot does not record the version.
+    pub(crate) fn supported_level(&self) -> u16 {
+        let of_shard_zero = self.node_shared.shard_zero_level.as_ref();
+        self.level().max(of_shard_zero.map_or(0, |level| level.load(Ordering::Relaxed)))
+    }
+
     /// Rejects a node that does not support the cluster version in force, before it joins or receives an
     /// entry that it could not read (R84).
     pub fn check_max_level(&self, newest: u16) -> Result<(), String> {

@@ -154,6 +154,7 @@ impl Consensus {
             let node_shared = NodeShared {
                 clock: Some(self.clock.clone()),
                 peers: Some(self.peers.clone()),
+                shard_zero_level: Some(self.proposer.level.clone()),
                 ..self.node_shared.clone()
             };
             let begin = ShardArgs {
