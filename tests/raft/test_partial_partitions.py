@@ -10,6 +10,7 @@ from support.bus_relay import BusRelay
 from support.cluster import eventually
 from support.injection import require_bug
 from support.resp_client import ErrorReply
+from support.shards import rows
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
 
@@ -61,6 +62,7 @@ def test_a_large_value_passes_a_slow_link(cluster, paths):
     eventually(lambda: can_write(leader), "writes resume", timeout=120)
 
 
+@pytest.mark.shared_log
 def test_a_leader_whose_entries_reach_nobody_is_replaced(cluster, paths):
     leader = cluster.leader()
     followers = cluster.others(leader)
@@ -68,6 +70,28 @@ def test_a_leader_whose_entries_reach_nobody_is_replaced(cluster, paths):
     with contextlib.suppress(ErrorReply):
         leader.call("SET", "large", "x" * 60_000, timeout=60)
     cluster.leader(among=followers, not_=leader, timeout=90)
+
+
+def test_a_leader_whose_entries_reach_nobody_is_replaced_although_a_transfer_is_due(make_cluster):
+    # With these timeouts, the replacement takes longer than the pause between two transfers.
+    settings = ["shards=4", "shard-logs=separate", "election-timeout-min=1500", "election-timeout-max=1800"]
+    with contextlib.closing(FaultyPaths(make_cluster(settings))) as paths:
+        paths.start(3)
+        nodes = paths.cluster.nodes
+
+        def leader_of_the_key():
+            """The key `large` is in shard 2, whose preferred leader is node 3."""
+            return rows(nodes[0])[2]["leader"]
+
+        eventually(lambda: leader_of_the_key() == 3, "the preferred leader has the log")
+        nodes[2].kill()
+        eventually(lambda: nodes[0].call("SET", "large", "small"), "another node has the log")
+        with nodes[leader_of_the_key() - 1].connect() as client:
+            # The transfer back is due a second after node 3 has caught up.
+            nodes[2].restart().call("GET", "large")
+            paths.packet_bytes_max = 20_000
+            client.send("SET", "large", "x" * 60_000)
+            eventually(lambda: nodes[2].call("SET", "{large}other", 1, timeout=30), "the log accepts writes again", timeout=90)
 
 
 def test_a_leader_that_nobody_can_call_is_replaced(cluster, paths):
@@ -103,6 +127,23 @@ CHANGES = [
 DIAGNOSES = ["QUORATE STATUS", "QUORATE NODE LIST", "QUORATE REGION", "QUORATE RECOVER", "CONFIG SET timeout 0", "READONLY", "GET key"]
 
 
+@pytest.mark.no_failover
+def test_a_leader_that_has_stalled_is_not_taken_for_one_that_cannot_call(cluster):
+    leader = cluster.leader()
+    leader.stop()
+    # Longer than a follower needs to detect a one-way partition.
+    time.sleep(4)
+    # The first write of a new connection waits for a read index, and so runs as soon as the leader answers.
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(follower.connect()) for follower in cluster.others(leader)]
+        for client in clients:
+            client.send("SET", "key", 1)
+        leader.cont()
+        assert [client.receive() for client in clients] == ["OK", "OK"]
+
+
+# With separate logs, a change of users waits until the firewalled node leads no log.
+@pytest.mark.shared_log
 @pytest.mark.parametrize(
     ("revocation", "login"),
     [
@@ -160,6 +201,7 @@ def test_a_client_that_connects_to_a_cut_off_node_leaves_after_a_failed_write(cl
             client.receive()
 
 
+@pytest.mark.shared_log
 @pytest.mark.parametrize("bug", [None, "ProvisionalLoginIsTrusted"])
 def test_a_node_that_has_missed_the_first_password_forwards_no_anonymous_write(make_cluster, bug):
     # After `write-timeout` without a quorum, a node refuses every write.

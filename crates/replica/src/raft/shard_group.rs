@@ -86,8 +86,13 @@ impl Consensus {
         timeout(self.request_timeout(leader, REQUEST_TIMEOUT), arrived).await.is_ok()
     }
 
-    /// Asks a voter whether it could lead. Returns `None` if it does not respond.
+    /// Asks a voter whether it could lead. Returns `None` if it does not respond, or gets no entries.
     pub async fn fitness_of(&self, id: NodeId) -> Option<LeaderFitness> {
+        // The transfer would fail, and this node would then campaign before the others can replace it.
+        if self.leadership.append_timeouts.is_stalled(id) {
+            return None;
+        }
+
         let answer = self.call(id, Request::WouldLead, self.request_timeout(id, REQUEST_TIMEOUT)).await;
         let Ok(Response::WouldLead(round_trip_ms)) = answer else { return None };
 

@@ -35,6 +35,8 @@ pub(crate) struct QuorumWaits {
     /// How long the node has run since the leader of log 0 has stopped calling it. The leader may still grant
     /// read indexes, but its entries do not arrive.
     uncalled: Cell<Duration>,
+    /// The last part of that time in which the leader has granted read indexes. A stalled leader grants none.
+    one_way: Cell<Duration>,
 }
 
 /// Why a connection is about to be closed.
@@ -65,7 +67,7 @@ impl Node {
     /// Whether this node reaches the leader, but not the other way round. The leader would apply its writes,
     /// and their replies would never arrive.
     pub(super) fn gets_no_entries(&self) -> bool {
-        self.quorum_waits.uncalled.get() >= QUORUM_TIMEOUT && self.read_index_wait(0) < HEARTBEAT_GAP_MAX
+        self.quorum_waits.one_way.get() >= QUORUM_TIMEOUT
     }
 
     /// Whether this node has been without the quorum of a log for longer than an election takes.
@@ -119,10 +121,15 @@ impl Node {
     }
 
     fn measure_quorum_waits(&self) {
-        let (consensus, uncalled) = (self.cluster.consensus(), &self.quorum_waits.uncalled);
+        let consensus = self.cluster.consensus();
         let leader = consensus.view().leader.filter(|id| *id != self.cluster.node_id());
         let is_uncalled = leader.is_some_and(|id| consensus.uncalled_for(id) > HEARTBEAT_GAP_MAX);
-        uncalled.set(if is_uncalled { uncalled.get() + POLL_INTERVAL } else { Duration::ZERO });
+        let is_one_way = is_uncalled && self.read_index_wait(0) < HEARTBEAT_GAP_MAX;
+        for (time, lasts) in
+            [(&self.quorum_waits.uncalled, is_uncalled), (&self.quorum_waits.one_way, is_one_way)]
+        {
+            time.set(if lasts { time.get() + POLL_INTERVAL } else { Duration::ZERO });
+        }
 
         let mut waits = self.quorum_waits.of_logs.borrow_mut();
         waits.resize(self.shards.all().len(), Default::default());
