@@ -125,7 +125,9 @@ def test_a_stalled_load_changes_nothing_after_another_has_ended(waiting, tmp_pat
 
 
 @pytest.mark.extended
+@pytest.mark.shared_log
 def test_a_capture_records_the_keys_that_expire_during_the_load(make_cluster, tmp_path):
+    """With separate logs, a capture records no expiry outside the log of its stream."""
     old, new = make_cluster().start(1).nodes[0], make_cluster()
     streams = [f"changes{n}" for n in range(8)]
     for stream in streams:

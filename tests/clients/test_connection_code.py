@@ -23,30 +23,31 @@ CLUSTER_GUIDE = REPOSITORY / "docs/guides/cluster-clients.md"
 # A program that takes longer hangs.
 LIMIT_S = 120
 
+# Both keys are in one slot: separate logs elect their leaders at different times.
 PROGRAMS = {
     "python": """
 import time
 BLOCK
-client.set("before", "kept")
+client.set("{tag}before", "kept")
 print("calm", flush=True)
 input()
 for _ in range(600):
     try:
-        client.set("after", "written")
+        client.set("{tag}after", "written")
         break
     except Exception:
         time.sleep(0.1)
-print(client.get("before").decode())
+print(client.get("{tag}before").decode())
 """,
     "js": """
 import { once } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 BLOCK
-await client.set("before", "kept");
+await client.set("{tag}before", "kept");
 console.log("calm");
 await once(process.stdin, "data");
-for (let tries = 0; tries < 600 && !(await client.set("after", "written").catch(() => false)); tries++) await sleep(100);
-console.log(await client.get("before"));
+for (let tries = 0; tries < 600 && !(await client.set("{tag}after", "written").catch(() => false)); tries++) await sleep(100);
+console.log(await client.get("{tag}before"));
 process.exit(0);
 """,
     "go": """
@@ -57,11 +58,11 @@ import ("context"; "fmt"; "time"; "github.com/redis/go-redis/v9")
 func main() {
 BLOCK
 ctx := context.Background()
-client.Set(ctx, "before", "kept", 0)
+client.Set(ctx, "{tag}before", "kept", 0)
 fmt.Println("calm")
 fmt.Scanln()
-for tries := 0; tries < 600 && client.Set(ctx, "after", "written", 0).Err() != nil; tries++ { time.Sleep(100 * time.Millisecond) }
-fmt.Println(client.Get(ctx, "before").Val())
+for tries := 0; tries < 600 && client.Set(ctx, "{tag}after", "written", 0).Err() != nil; tries++ { time.Sleep(100 * time.Millisecond) }
+fmt.Println(client.Get(ctx, "{tag}before").Val())
 }
 """,
     "rust": """
@@ -69,27 +70,27 @@ use redis::TypedCommands;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
 BLOCK
-client.set("before", "kept")?;
+client.set("{tag}before", "kept")?;
 println!("calm");
 std::io::stdin().read_line(&mut String::new())?;
 for _ in 0..600 {
-    if client.set("after", "written").is_ok() { break; }
+    if client.set("{tag}after", "written").is_ok() { break; }
     std::thread::sleep(std::time::Duration::from_millis(100));
 }
-println!("{}", client.get("before")?.unwrap_or_default());
+println!("{}", client.get("{tag}before")?.unwrap_or_default());
 Ok(())
 }
 """,
     "php": """<?php
 BLOCK
-$client->set("before", "kept");
+$client->set("{tag}before", "kept");
 echo "calm\\n";
 fgets(STDIN);
 for ($tries = 0; $tries < 600; $tries++) {
-    try { if ($client->set("after", "written")) break; } catch (RedisException) {}
+    try { if ($client->set("{tag}after", "written")) break; } catch (RedisException) {}
     usleep(100000);
 }
-echo $client->get("before"), "\\n";
+echo $client->get("{tag}before"), "\\n";
 """,
 }
 
@@ -176,7 +177,7 @@ def assert_survives_a_failover(block, cluster, command_for, single=None):
             program.kill()
 
     assert program.returncode == 0 and "kept" in printed.splitlines(), printed
-    assert as_plain_client(follower, "GET", "after") == b"written"
+    assert as_plain_client(follower, "GET", "{tag}after") == b"written"
 
 
 def as_plain_client(node, *command):

@@ -1,5 +1,6 @@
 """`maxmemory`: the leader judges, keys go through the log, every replica agrees (R12)."""
 
+import itertools
 import random
 import threading
 import time
@@ -323,7 +324,15 @@ def test_used_memory_is_what_the_process_holds_for_each_kind(make_cluster, figur
     with node.connect(timeout=60) as client:
         for start in range(0, count, 400):
             client.pipeline([command(n) for n in range(start, min(count, start + 400))])
-    eventually(lambda: is_within_a_tenth(node), "it is within a tenth of VmRSS", timeout=20, interval=0.5)
+        numbers = itertools.count(count)
+
+        def grows_within_a_tenth():
+            """The bound holds while data grows. An idle node frees its log cache, whose pages can stay resident."""
+            for _ in range(4):
+                client.pipeline([command(next(numbers)) for _ in range(count // 1000)])
+            return is_within_a_tenth(node)
+
+        eventually(grows_within_a_tenth, "it is within a tenth of VmRSS", timeout=20, interval=0.5)
     used, resident = used_and_resident(node)
     figures(used_mb=round(used / MB, 1), resident_mb=round(resident / MB, 1), ratio=round(used / resident, 3))
 

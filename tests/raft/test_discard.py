@@ -411,6 +411,7 @@ def test_a_cross_shard_job_that_stalls_the_node_is_named_and_can_be_removed(make
 
 @pytest.mark.extended
 @pytest.mark.skipif(os.geteuid() != 0, reason="a small disk is mounted, which needs root")
+@pytest.mark.shared_log
 def test_a_discard_does_not_end_without_its_snapshot(make_cluster):
     cluster = start(make_cluster, CRASHES)
     (node,) = cluster.nodes

@@ -131,6 +131,12 @@ def test_readonly_connections_never_go_back_and_see_their_own_writes(cluster, fi
     figures(reads=sum(counts.values()))
 
 
+def readonly_get(node, key):
+    with node.connect(timeout=30) as connection:
+        connection.call("READONLY")
+        return connection.call("GET", key)
+
+
 def test_readonly_reads_are_answered_without_a_majority_and_others_are_not(cluster):
     leader = cluster.leader()
     follower, other = cluster.others(leader)
@@ -143,7 +149,8 @@ def test_readonly_reads_are_answered_without_a_majority_and_others_are_not(clust
     leader.kill()
     time.sleep(0.5)  # if it leads the shard of the key, its lease ends
     if SHARDS > 1:
-        eventually(lambda: readonly.call("GET", "k"), "a primary of the key has noticed that it has no majority", timeout=10)
+        # A connection is closed if its read fails, so each attempt has its own.
+        eventually(lambda: readonly_get(follower, "k") == b"v", "a primary of the key has noticed that it has no majority")
     assert readonly.call("GET", "k") == b"v"
     strict.send("GET", "k")
     strict.sock.settimeout(10)

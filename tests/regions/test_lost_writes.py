@@ -318,6 +318,7 @@ def test_a_removed_node_that_rejoins_keeps_its_data(make_cluster):
     assert restored(make_cluster, node.folder / "dropped-1").call("GET", "k") == b"old"
 
 
+@pytest.mark.shared_log
 def test_a_rollback_keeps_the_data_that_it_drops(make_cluster):
     (node,) = make_cluster().start(1).nodes
     point = f"{node.digest()[0] + 1}:1"

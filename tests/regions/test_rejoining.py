@@ -86,7 +86,12 @@ def test_no_time_of_a_join_is_reported_as_restorable(region: Callable[..., Any],
     west.restart()
     ship(west)
     assert eventually(lambda: west.status()["backups-since-ms"], "the window is known") > during_ms
-    assert metrics(west)["quorate_backups_since_seconds"] >= during_ms // 1000
+
+    def since_in_metrics() -> float | None:
+        seconds: float = metrics(west)["quorate_backups_since_seconds"]
+        return None if math.isnan(seconds) else seconds
+
+    assert eventually(since_in_metrics, "the metrics have the window") >= during_ms // 1000
 
 
 def test_a_replay_in_the_rejoined_region_can_be_completed_in_another(region: Callable[..., Any]) -> None:

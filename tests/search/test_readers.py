@@ -149,6 +149,7 @@ def test_searches_survive_all_but_the_last_reader(make_cluster):
 
     first.stop()
     assert_searches()
+    eventually(lambda: not gateway.members()[first.number]["reachable"], "the reader is known to hang")
     first.cont()
     eventually(lambda: gateway.members()[first.number]["reachable"], "the reader is back")
     second.kill()

@@ -5,6 +5,7 @@ take effect twice when its connection breaks: at most one for each caller, since
 notes which call it was makes that exactly once, however often it is sent."""
 
 import asyncio
+import os
 import threading
 from functools import partial
 
@@ -118,8 +119,9 @@ def main():
     play = Play()
     nodes = [ClusterNode("127.0.0.1", port) for port in play.nodes]
     c = RedisCluster(startup_nodes=nodes, decode_responses=True, socket_timeout=10)
-    assert c.get_primaries()[0].port == play.nodes[0] and len(c.get_replicas()) == 2
-    subscription = subscribe(c, c.get_primaries()[0])
+    primaries = {node.port: node for node in c.get_primaries()}
+    assert len(primaries) <= int(os.environ.get("QUORATE_SHARDS", "1")) and len(primaries) + len(c.get_replicas()) == 3
+    subscription = subscribe(c, primaries[play.nodes[0]])
     accounts = [Account(f"thread{n}") for n in range(3)]
     tasks = [Account(f"task{n}") for n in range(3)]
     beside = threading.Thread(target=or_die, args=(lambda: asyncio.run(all_async(play, tasks)),))
