@@ -3,7 +3,7 @@
 //!
 //! Production code calls [`is_injected`] where the bug would be. Without the feature `on`, that is a constant
 //! `false`, so it costs nothing and a production build cannot be made to misbehave. With the feature, a test
-//! enables a bug on its own thread with [`inject`]. A simulated cluster runs on one thread, so concurrent
+//! enables a bug on its own thread with [`inject()`]. A simulated cluster runs on one thread, so concurrent
 //! tests are unaffected.
 //!
 //! For tests of real processes, [`inject_from_environment`] (module `process`) enables the bug named by an

@@ -12,10 +12,10 @@ const CACHED_ENTRY_BYTES: u64 = 64;
 /// An entry of this size or more stays cached only until it is written and applied.
 const LARGE_BYTES: u32 = 4 << 20;
 
-/// Unapplied entries stay cached up to this multiple of [`Options::cache_bytes`].
+/// Unapplied entries stay cached up to this multiple of [`crate::Options::cache_bytes`].
 const UNRELEASED_FACTOR: u64 = 4;
 
-/// The size of the cache while nothing is appended, if [`Options::cache_bytes`] is not less.
+/// The size of the cache while nothing is appended, if [`crate::Options::cache_bytes`] is not less.
 const IDLE_CACHE_BYTES: u64 = 256 << 10;
 
 impl LogState {
