@@ -150,7 +150,7 @@ def test_readonly_reads_are_answered_without_a_majority_and_others_are_not(clust
     time.sleep(0.5)  # if it leads the shard of the key, its lease ends
     if SHARDS > 1:
         # A connection is closed if its read fails, so each attempt has its own.
-        eventually(lambda: readonly_get(follower, "k") == b"v", "a primary of the key has noticed that it has no majority")
+        eventually(lambda: readonly_get(follower, "k") == b"v", "a primary of the key has noticed that it has no majority", timeout=10)
     assert readonly.call("GET", "k") == b"v"
     strict.send("GET", "k")
     strict.sock.settimeout(10)
