@@ -25,8 +25,10 @@ TIMING = ["heartbeat-interval=1000", "election-timeout-min=4000", "election-time
 
 
 def start(binary: str, folder: str) -> Servers:
-    def options(_node: int) -> list[str]:
-        return ["--cores", "1", *(word for setting in TIMING for word in ("--set", setting))]
+    def options(node: int) -> list[str]:
+        # Otherwise the first node would listen for members of an existing cluster, for a time that grows with these timeouts.
+        found = ["--found"] if node == 1 else []
+        return [*found, "--cores", "1", *(word for setting in TIMING for word in ("--set", setting))]
 
     def callgrind(node: int) -> list[str]:
         return [*WITHOUT_PRCTL, "valgrind", "--tool=callgrind", f"--callgrind-out-file={folder}/counts{node}"]
