@@ -231,7 +231,10 @@ subjects! {
     };
     witnesses: witnesses::SCENARIOS, |_| Promise::Heals;
     lost_group: lost_group::SCENARIOS, |_| Promise::Heals;
-    outdated_logs: outdated_logs::SCENARIOS, |_| Promise::Heals;
+    outdated_logs: outdated_logs::SCENARIOS, |bug| match bug {
+        Bug::LockAssumedAfterPause => Promise::HonestErrors,
+        _ => Promise::Heals,
+    };
     scale_out: scale_out::SCENARIOS, |bug| match bug {
         Bug::ForwardedReadSkipsReadIndex
         | Bug::ForwardedReadIgnoresLock

@@ -285,7 +285,8 @@ async fn attempt(
     } else {
         if !txn.has_common_definitions() {
             if !ignores_outdated_shards(request) {
-                return Err(TxnError::Retry(Failure::Outdated));
+                let error = request.with_timeout(txn.error_for_different_definitions()).await;
+                return Err(error.unwrap_or_else(TxnError::Failed));
             }
         } else if needs.all.is_some() {
             request.node.replica.with_keyspace(|k| k.count_definition_change(&mut ran.steps));

@@ -20,7 +20,6 @@ use quorate_env::{Instant, clock};
 use quorate_keyspace::{
     CommandError, EvictionPolicy, LOAD_TIMELINE_SETTING, PENDING_KEYS_SETTING, open_chunk, progress_step,
 };
-use quorate_replica::Failure;
 
 use crate::gateway::Gateway;
 use crate::read::read_barrier;
@@ -154,7 +153,7 @@ async fn store(
 
     txn.prepare(&locks).await?;
     if !node.has_common_users(locks.keys().copied()) {
-        return Err(TxnError::Retry(Failure::Outdated));
+        return Err(txn.error_for_different_definitions().await);
     }
 
     let commits = txn.commit(txn.time_ms(), writes).await?;

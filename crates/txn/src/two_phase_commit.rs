@@ -166,6 +166,12 @@ impl Attempt {
         })
     }
 
+    /// The error for locked shards that differ in their definitions. That shows a lost change only if the
+    /// locks are still held. Otherwise this node may have applied a later change in only some of them.
+    pub(crate) async fn error_for_different_definitions(&self) -> TxnError {
+        self.confirm_locks().await.err().unwrap_or(TxnError::Retry(Failure::Outdated))
+    }
+
     /// Confirms that all granted locks were held at the same instant. This is so if the coordinator shard
     /// still has its lock, because no participant releases before it does (R25).
     ///

@@ -5,7 +5,7 @@ use quorate_sim::Settings;
 use quorate_sim::checkers::{Promise, Violation};
 
 use super::Scenario;
-use super::cross_shard::{ask, key_in, text};
+use super::cross_shard::{ask, key_in, lab, text};
 use super::lab::{MS, SECOND};
 use super::scale_out::{Scene, violation};
 
@@ -13,6 +13,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::ResyncSkipsCaptures, the_surviving_copy_lacks_a_capture, 1),
     (Bug::OutdatedLogUnnoticed, a_restored_group_lacks_a_capture, 1),
     (Bug::CommitAcrossDefinitions, a_restored_group_lacks_the_user_of_a_job, 1),
+    (Bug::LockAssumedAfterPause, a_stalled_node_has_a_change_in_one_log, 1),
 ];
 
 /// Starts a capture into a stream of the group that does not host `log`.
@@ -100,4 +101,31 @@ fn a_restored_group_lacks_the_user_of_a_job(seed: u64) -> Vec<Violation> {
     scene.lab.run_for(15 * SECOND);
     let runs = text(scene.ask(gateway, "GET done"));
     violation(runs == "1", Promise::Heals, format!("the counter of the job is {runs}"))
+}
+
+/// No log has lost anything. Node 1 stalls with a lock in log 1 and loses it, and a user is created. Log 2
+/// grants its lock only after that, and node 1 hears of that log alone.
+fn a_stalled_node_has_a_change_in_one_log(seed: u64) -> Vec<Violation> {
+    let mut lab = lab(seed, Settings::default());
+    let (writer, admin) = (lab.connect(1), lab.connect(2));
+    let (a, b) = (key_in(1, "a"), key_in(2, "b"));
+
+    lab.delay(1, 3, 4 * SECOND);
+    lab.post(writer, &[b"MSET", a.as_bytes(), b"1", b.as_bytes(), b"1"]);
+    lab.run_for(20 * MS);
+    let machine = lab.c.machine(1);
+    lab.c.world().pause(machine);
+    lab.block(2, 1);
+
+    assert_eq!(text(lab.call_unrecorded(admin, &[b"ACL", b"SETUSER", b"added"])), "OK");
+    lab.run_for(5 * SECOND);
+    lab.no_delays();
+    lab.c.world().resume(machine);
+
+    let reply = lab.hear(writer).expect("a reply");
+    let mut violations = lab.c.violations().to_vec();
+    if let Some(error) = reply.as_error().filter(|error| error.starts_with("CLUSTERDOWN OUTDATED")) {
+        violations.push(Violation { promise: Promise::HonestErrors, what: format!("MSET replies {error}") });
+    }
+    violations
 }
