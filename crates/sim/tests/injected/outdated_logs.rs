@@ -1,6 +1,9 @@
 //! A log loses entries that have changed the state which all logs share (R145).
 
+use std::time::Duration;
+
 use quorate_inject::Bug;
+use quorate_resp::Value;
 use quorate_sim::Settings;
 use quorate_sim::checkers::{Promise, Violation};
 
@@ -13,7 +16,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::ResyncSkipsCaptures, the_surviving_copy_lacks_a_capture, 1),
     (Bug::OutdatedLogUnnoticed, a_restored_group_lacks_a_capture, 1),
     (Bug::CommitAcrossDefinitions, a_restored_group_lacks_the_user_of_a_job, 1),
-    (Bug::LockAssumedAfterPause, a_stalled_node_has_a_change_in_one_log, 1),
+    (Bug::LockAssumedAfterPause, a_stalled_node_cannot_confirm_its_locks, 1),
+    (Bug::LockAssumedAfterPause, a_stalled_node_finds_its_lock_released, 1),
 ];
 
 /// Starts a capture into a stream of the group that does not host `log`.
@@ -103,9 +107,17 @@ fn a_restored_group_lacks_the_user_of_a_job(seed: u64) -> Vec<Violation> {
     violation(runs == "1", Promise::Heals, format!("the counter of the job is {runs}"))
 }
 
+fn a_stalled_node_cannot_confirm_its_locks(seed: u64) -> Vec<Violation> {
+    a_stalled_node_has_a_change_in_one_log(seed, 2 * SECOND, "CLUSTERDOWN NOQUORUM ")
+}
+
+fn a_stalled_node_finds_its_lock_released(seed: u64) -> Vec<Violation> {
+    a_stalled_node_has_a_change_in_one_log(seed, 500 * MS, "CLUSTERDOWN HELD ")
+}
+
 /// No log has lost anything. Node 1 stalls with a lock in log 1 and loses it, and a user is created. Log 2
-/// grants its lock only after that, and node 1 hears of that log alone.
-fn a_stalled_node_has_a_change_in_one_log(seed: u64) -> Vec<Violation> {
+/// grants its lock only after that. When node 1 resumes, it hears nothing of log 1 for `silence`.
+fn a_stalled_node_has_a_change_in_one_log(seed: u64, silence: Duration, expected: &str) -> Vec<Violation> {
     let mut lab = lab(seed, Settings::default());
     let (writer, admin) = (lab.connect(1), lab.connect(2));
     let (a, b) = (key_in(1, "a"), key_in(2, "b"));
@@ -121,11 +133,17 @@ fn a_stalled_node_has_a_change_in_one_log(seed: u64) -> Vec<Violation> {
     lab.run_for(5 * SECOND);
     lab.no_delays();
     lab.c.world().resume(machine);
+    lab.run_for(silence);
+    lab.heal();
 
     let reply = lab.hear(writer).expect("a reply");
+    lab.run_for(2 * SECOND);
+    let written = lab.call_unrecorded(admin, &[b"EXISTS", a.as_bytes(), b.as_bytes()]);
+
     let mut violations = lab.c.violations().to_vec();
-    if let Some(error) = reply.as_error().filter(|error| error.starts_with("CLUSTERDOWN OUTDATED")) {
-        violations.push(Violation { promise: Promise::HonestErrors, what: format!("MSET replies {error}") });
+    if !reply.as_error().is_some_and(|error| error.starts_with(expected)) || written != Some(Value::Int(0)) {
+        let what = format!("MSET replies {reply:?} instead of {expected}, and has written {written:?} keys");
+        violations.push(Violation { promise: Promise::HonestErrors, what });
     }
     violations
 }
