@@ -1,4 +1,4 @@
-//! A log loses entries that have changed the state which all logs share (R145).
+//! A log loses entries that have changed the state which all logs share (R145), or only seems to have.
 
 use std::time::Duration;
 
@@ -140,10 +140,9 @@ fn a_stalled_node_has_a_change_in_one_log(seed: u64, silence: Duration, expected
     lab.run_for(2 * SECOND);
     let written = lab.call_unrecorded(admin, &[b"EXISTS", a.as_bytes(), b.as_bytes()]);
 
-    let mut violations = lab.c.violations().to_vec();
-    if !reply.as_error().is_some_and(|error| error.starts_with(expected)) || written != Some(Value::Int(0)) {
-        let what = format!("MSET replies {reply:?} instead of {expected}, and has written {written:?} keys");
-        violations.push(Violation { promise: Promise::HonestErrors, what });
-    }
+    let is_refused = reply.as_error().is_some_and(|error| error.starts_with(expected));
+    let what = format!("MSET replies {reply:?} instead of {expected}, and has written {written:?} keys");
+    let mut violations = violation(is_refused && written == Some(Value::Int(0)), Promise::HonestErrors, what);
+    violations.extend_from_slice(lab.c.violations());
     violations
 }
