@@ -4,8 +4,10 @@
 //! files there belong to another node, or to none. So each operation by path first compares the path with the
 //! open directory, and then starts from that descriptor. Operations on open files need neither.
 
+use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
@@ -84,11 +86,11 @@ impl LockedDirs {
     /// that is on another mount than before.
     pub(super) fn resolve<'a>(&self, path: &'a Path) -> io::Result<Place<'a>> {
         let dirs = self.dirs.read().unwrap_or_else(PoisonError::into_inner);
-        let found = dirs.iter().find_map(|dir| Some((dir, path.strip_prefix(&dir.path).ok()?)));
+        let found = dirs.iter().find_map(|dir| Some((dir, relative_to(path, &dir.path)?)));
         let Some((dir, within)) = found else { return Ok(Place { dir: None, path }) };
 
         self.check(dir)?;
-        if let Some(parent) = within.parent().filter(|parent| !parent.as_os_str().is_empty())
+        if let Some(parent) = subdirectory_of(within)
             && dir.subdirectories.has_moved(&dir.handle, parent)
         {
             return Err(self.stop_as_replaced(dir.path.join(parent)));
@@ -165,6 +167,28 @@ impl LockedDirs {
     }
 }
 
+/// Like [`Path::strip_prefix`], which takes 2,000 instructions. Each log entry can cause a call, so this
+/// function only compares bytes if `path` is `dir` joined with ordinary names.
+fn relative_to<'a>(path: &'a Path, dir: &Path) -> Option<&'a Path> {
+    let is_ordinary = |end: Option<&u8>| !matches!(end, None | Some(b'/' | b'.'));
+    let prefix = dir.as_os_str().as_bytes();
+    if let Some([b'/', rest @ ..]) = path.as_os_str().as_bytes().strip_prefix(prefix)
+        && !prefix.is_empty()
+        && is_ordinary(rest.first())
+        && is_ordinary(rest.last())
+    {
+        return Some(Path::new(OsStr::from_bytes(rest)));
+    }
+    path.strip_prefix(dir).ok()
+}
+
+/// The parent of a result of [`relative_to`], unless that is the locked directory itself.
+fn subdirectory_of(within: &Path) -> Option<&Path> {
+    let bytes = within.as_os_str().as_bytes();
+    let last_slash = bytes.iter().rposition(|byte| *byte == b'/')?;
+    Some(Path::new(OsStr::from_bytes(&bytes[..last_slash])))
+}
+
 fn is_empty(dir: &Path) -> bool {
     std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none())
 }
@@ -214,4 +238,36 @@ fn already_locked_error(dir: &Path, handle: &OwnedFd) -> io::Error {
         io::ErrorKind::ResourceBusy,
         format!("data directory {} is in use by {holder}: stop it, or use another directory", dir.display()),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// All paths of up to `len` characters, of which each is a letter, a dot or a slash.
+    fn paths(len: u32) -> impl Iterator<Item = PathBuf> {
+        let spell = |number: usize, len| -> String {
+            (0..len).map(|place| ['a', '.', '/'][number / 3_usize.pow(place) % 3]).collect()
+        };
+        (0..=len).flat_map(move |len| (0..3_usize.pow(len)).map(move |number| spell(number, len).into()))
+    }
+
+    #[test]
+    fn a_relative_path_is_that_of_the_standard_library() {
+        for dir in paths(3) {
+            for path in paths(7) {
+                let expected = path.strip_prefix(&dir).ok().map(Path::as_os_str);
+                assert_eq!(relative_to(&path, &dir).map(Path::as_os_str), expected, "{path:?} in {dir:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_subdirectory_is_the_parent_of_the_standard_library() {
+        for path in paths(8) {
+            let Some(within) = relative_to(&path, Path::new("a")) else { continue };
+            let expected = within.parent().filter(|parent| !parent.as_os_str().is_empty());
+            assert_eq!(subdirectory_of(within), expected, "{path:?}");
+        }
+    }
 }
