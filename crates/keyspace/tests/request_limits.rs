@@ -296,6 +296,23 @@ fn a_script_pays_for_the_work_of_its_commands() {
 }
 
 #[test]
+fn a_script_pays_for_the_tables_around_the_values_of_a_reply() {
+    let mut pair = Pair::new(&[("script-steps-max", 1_000_000)]);
+    pair.run(&format!("ZADD z {}", Vec::from_iter((0..20).map(|n| format!("{n} {n}"))).join(" ")));
+    let members = Vec::from_iter((0..20).map(|n| n.to_string())).join(",");
+    // Each reply has about 20 values. Statuses and the doubles of RESP3 become tables, and strings do not.
+    for (resp, call, is_ended) in [
+        (2, "'FUNCTION','HELP'".to_owned(), true),
+        (3, format!("'ZMSCORE','z',{members}"), true),
+        (2, format!("'ZMSCORE','z',{members}"), false),
+    ] {
+        let script = format!("redis.setresp({resp})~for~i=1,1000~do~redis.call({call})~end");
+        let reply = pair.run(&format!("EVAL {script} 0"));
+        assert_eq!(reply.contains("(script-steps-max)"), is_ended, "RESP{resp} {call}: {reply}");
+    }
+}
+
+#[test]
 pub(crate) fn a_script_pays_the_same_in_a_dedicated_interpreter() {
     let mut pair = Pair::new(&[("script-steps-max", 5_000_000)]);
     pair.add_sets();

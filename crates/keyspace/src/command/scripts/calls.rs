@@ -22,6 +22,8 @@ const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis com
 const INCLUDED_STEPS: u64 = 250;
 /// The work of converting one line of a reply to Lua.
 const LINE_STEPS: u64 = 10;
+/// A value that Lua gets in a table of its own, such as `{ok = "OK"}`, counts as this many more lines.
+const TABLE_LINES: u64 = 3;
 /// In a workspace, a script continues after a key that it lacks, to find further ones. On that guess it may
 /// loop for ever, so it gets only this many steps: enough for a few hundred calls.
 const GUESS_STEPS: u64 = 200_000;
@@ -149,7 +151,7 @@ pub(super) trait Calls<'a> {
 }
 
 /// The number of lines of an aggregate reply, whose elements each become a Lua value. The text of a string is
-/// one line. 0 for another reply.
+/// one line, and a table around a value is [`TABLE_LINES`]. 0 for another reply.
 fn aggregate_lines(mut reply: &[u8]) -> u64 {
     if !matches!(reply, [b'*' | b'%' | b'~', ..]) {
         return 0;
@@ -160,7 +162,8 @@ fn aggregate_lines(mut reply: &[u8]) -> u64 {
             [b'$' | b'=', digits @ .., b'\r'] => parse_i64(digits).and_then(|len| usize::try_from(len).ok()),
             _ => None,
         };
-        lines += 1 + u64::from(text_len.is_some());
+        let needs_table = matches!(reply[0], b'+' | b'-' | b',' | b'(' | b'=');
+        lines += 1 + u64::from(text_len.is_some()) + TABLE_LINES * u64::from(needs_table);
         reply = reply.get(end + 1 + text_len.map_or(0, |len| len + 2)..).unwrap_or_default();
     }
     lines
