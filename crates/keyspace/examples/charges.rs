@@ -1,14 +1,14 @@
 //! Runs every command of the table on states of several sizes, to compare its charge with its real cost.
 //! `bench/charges` drives it.
 //!
-//! Each output line describes one call of [`measured`]: the mode, the scale, the charged steps, the
+//! Each output line describes one call of [`measured`]: the variant, the scale, the charged steps, the
 //! nanoseconds, and the command line.
 //!
 //! | mode | what is measured |
 //! |---|---|
 //! | `commands` | each line once |
 //! | `pipelines` | entries that repeat a line 20 and 200 times |
-//! | `loops` | a script that repeats a line until `script-steps-max` ends it |
+//! | `loops` | a script that repeats a line until `script-steps-max` ends it, in RESP2 and in RESP3 |
 
 #![allow(clippy::print_stdout, reason = "the measurements are the output")]
 
@@ -26,7 +26,7 @@ use quorate_keyspace::command::{Command, Flags};
 const RANDOM_LINES: usize = 1;
 const PIPELINE_LENGTHS: [usize; 2] = [20, 200];
 const LOOP_STEPS: u64 = 2_000_000;
-const LOOP: &str = "EVAL local~call=redis.pcall~while~true~do~call(unpack(ARGV))~end 0";
+const LOOP: &str = "local~call=redis.pcall~while~true~do~call(unpack(ARGV))~end";
 
 /// Its first argument is the number of words of the first command.
 const PAIR_LOOP: &str = "EVAL \
@@ -56,7 +56,10 @@ fn entries(mode: &str, command: &Command, line: &Line) -> Vec<(String, Vec<Line>
             PIPELINE_LENGTHS.map(|length| (format!("pipeline-{length}"), vec![line.clone(); length])).into()
         }
         "loops" if command.flags.contains(Flags::NOSCRIPT) => Vec::new(),
-        "loops" => vec![(mode.to_owned(), vec![[words(LOOP), line.clone()].concat()])],
+        "loops" => Vec::from([2, 3].map(|resp| {
+            let script = words(&format!("EVAL redis.setresp({resp})~{LOOP} 0"));
+            (format!("resp{resp}"), vec![[script, line.clone()].concat()])
+        })),
         _ => panic!("commands|pipelines|loops [PART_OF_A_NAME]"),
     }
 }

@@ -300,9 +300,11 @@ fn a_script_pays_for_the_tables_around_the_values_of_a_reply() {
     let mut pair = Pair::new(&[("script-steps-max", 1_000_000)]);
     pair.run(&format!("ZADD z {}", Vec::from_iter((0..20).map(|n| format!("{n} {n}"))).join(" ")));
     let members = Vec::from_iter((0..20).map(|n| n.to_string())).join(",");
-    // Each reply has about 20 values. Statuses and the doubles of RESP3 become tables, and strings do not.
+    (0..5).for_each(|_| _ = pair.run("XADD s * field value"));
+    // Each reply has about 20 values. Statuses, arrays and the doubles of RESP3 become tables. Strings do not.
     for (resp, call, is_ended) in [
         (2, "'FUNCTION','HELP'".to_owned(), true),
+        (2, "'XRANGE','s','-','+'".to_owned(), true),
         (3, format!("'ZMSCORE','z',{members}"), true),
         (2, format!("'ZMSCORE','z',{members}"), false),
     ] {

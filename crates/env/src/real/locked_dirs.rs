@@ -168,7 +168,7 @@ impl LockedDirs {
 }
 
 /// Like [`Path::strip_prefix`], which takes 2,000 instructions. Each log entry can cause a call, so this
-/// function only compares bytes if `path` is `dir` joined with ordinary names.
+/// function only compares bytes if `path` is `dir`, a slash and ordinary names.
 fn relative_to<'a>(path: &'a Path, dir: &Path) -> Option<&'a Path> {
     let is_ordinary = |end: Option<&u8>| !matches!(end, None | Some(b'/' | b'.'));
     let prefix = dir.as_os_str().as_bytes();

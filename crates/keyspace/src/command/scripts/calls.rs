@@ -22,8 +22,8 @@ const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis com
 const INCLUDED_STEPS: u64 = 250;
 /// The work of converting one line of a reply to Lua.
 const LINE_STEPS: u64 = 10;
-/// A value that Lua gets in a table of its own, such as `{ok = "OK"}`, counts as this many more lines.
-const TABLE_LINES: u64 = 3;
+/// The work of creating one Lua table for a reply.
+const TABLE_STEPS: u64 = 30;
 /// In a workspace, a script continues after a key that it lacks, to find further ones. On that guess it may
 /// loop for ever, so it gets only this many steps: enough for a few hundred calls.
 const GUESS_STEPS: u64 = 200_000;
@@ -90,18 +90,20 @@ pub(super) trait Calls<'a> {
         let command_steps = argument_steps + reply.scanned();
         let bytes = reply.encoded_len() - start;
         let is_truncated = reply.is_truncated();
-        let mut lines = if level.charges_commands { aggregate_lines(&out[start..]) } else { 0 };
+        let mut conversion =
+            if level.charges_commands { Conversion::of(&out[start..]) } else { Conversion::default() };
 
         // The interpreter notices its limit only after the conversion, so the host must have room for that.
+        let lines = conversion.lines;
         let lacks_room = lines > 0 && bytes as u64 + lines * LINE_BYTES > self.limits().interpreter_bytes;
         if is_truncated || bytes > bytes_max || lacks_room {
             out.truncate(start);
             put_oversized_reply(out, bytes);
-            lines = 0;
+            conversion = Conversion::default();
         }
 
         if level.charges_commands {
-            steps += (command_steps + lines * LINE_STEPS).saturating_sub(INCLUDED_STEPS);
+            steps += (command_steps + conversion.steps()).saturating_sub(INCLUDED_STEPS);
         }
         // Beyond the budget, the next charge ends the script.
         if steps > 0 {
@@ -150,23 +152,49 @@ pub(super) trait Calls<'a> {
     }
 }
 
-/// The number of lines of an aggregate reply, whose elements each become a Lua value. The text of a string is
-/// one line, and a table around a value is [`TABLE_LINES`]. 0 for another reply.
-fn aggregate_lines(mut reply: &[u8]) -> u64 {
-    if !matches!(reply, [b'*' | b'%' | b'~', ..]) {
-        return 0;
+/// The size of an aggregate reply, whose elements each become a Lua value. Zero for another reply.
+#[derive(Default)]
+struct Conversion {
+    /// The text of a string is one line.
+    lines: u64,
+    tables: u64,
+}
+
+impl Conversion {
+    fn of(mut reply: &[u8]) -> Self {
+        let mut size = Self::default();
+        if !matches!(reply, [b'*' | b'%' | b'~', ..]) {
+            return size;
+        }
+        while let Some(end) = reply.iter().position(|byte| *byte == b'\n') {
+            let text_len = match &reply[..end] {
+                [b'$' | b'=', digits @ .., b'\r'] => {
+                    parse_i64(digits).and_then(|len| usize::try_from(len).ok())
+                }
+                _ => None,
+            };
+            size.lines += 1 + u64::from(text_len.is_some());
+            size.tables += tables_of(&reply[..end]);
+            reply = reply.get(end + 1 + text_len.map_or(0, |len| len + 2)..).unwrap_or_default();
+        }
+        size
     }
-    let mut lines = 0;
-    while let Some(end) = reply.iter().position(|byte| *byte == b'\n') {
-        let text_len = match &reply[..end] {
-            [b'$' | b'=', digits @ .., b'\r'] => parse_i64(digits).and_then(|len| usize::try_from(len).ok()),
-            _ => None,
-        };
-        let needs_table = matches!(reply[0], b'+' | b'-' | b',' | b'(' | b'=');
-        lines += 1 + u64::from(text_len.is_some()) + TABLE_LINES * u64::from(needs_table);
-        reply = reply.get(end + 1 + text_len.map_or(0, |len| len + 2)..).unwrap_or_default();
+
+    fn steps(&self) -> u64 {
+        self.lines * LINE_STEPS + self.tables * TABLE_STEPS
     }
-    lines
+}
+
+/// The number of Lua tables for the value that begins with `line`, without those of its elements.
+fn tables_of(line: &[u8]) -> u64 {
+    match line {
+        b"*-1\r" => 0,
+        // An array, or a value with a marker, such as `{ok = "OK"}`.
+        [b'*' | b'+' | b'-' | b',' | b'(', ..] => 1,
+        // A table with a marker, such as `{map = {}}`.
+        [b'%' | b'~' | b'=', ..] => 2,
+        _ => 0,
+    }
 }
 
 /// Rejects a write of a read-only script. As in Redis, publishing counts as a write.
