@@ -301,7 +301,7 @@ fn a_script_pays_for_the_tables_around_the_values_of_a_reply() {
     pair.run(&format!("ZADD z {}", Vec::from_iter((0..20).map(|n| format!("{n} {n}"))).join(" ")));
     let members = Vec::from_iter((0..20).map(|n| n.to_string())).join(",");
     (0..5).for_each(|_| _ = pair.run("XADD s * field value"));
-    // Each reply has about 20 values. Statuses, arrays and the doubles of RESP3 become tables. Strings do not.
+    // Each reply has about 20 values. Statuses, arrays and RESP3 doubles become tables, but strings do not.
     for (resp, call, is_ended) in [
         (2, "'FUNCTION','HELP'".to_owned(), true),
         (2, "'XRANGE','s','-','+'".to_owned(), true),
