@@ -298,17 +298,17 @@ fn a_script_pays_for_the_work_of_its_commands() {
 #[test]
 fn a_script_pays_for_the_tables_around_the_values_of_a_reply() {
     let mut pair = Pair::new(&[("script-steps-max", 1_000_000)]);
-    pair.run(&format!("ZADD z {}", Vec::from_iter((0..20).map(|n| format!("{n} {n}"))).join(" ")));
-    let members = Vec::from_iter((0..20).map(|n| n.to_string())).join(",");
+    pair.run(&format!("ZADD z {}", Vec::from_iter((0..10).map(|n| format!("{n} {n}"))).join(" ")));
+    let members = Vec::from_iter((0..10).map(|n| n.to_string())).join(",");
     (0..5).for_each(|_| _ = pair.run("XADD s * field value"));
-    // Each reply has about 20 values. Statuses, arrays and RESP3 doubles become tables, but strings do not.
+    // Without its tables, each loop fits. Statuses, arrays and RESP3 doubles become tables; strings do not.
     for (resp, call, is_ended) in [
         (2, "'FUNCTION','HELP'".to_owned(), true),
         (2, "'XRANGE','s','-','+'".to_owned(), true),
         (3, format!("'ZMSCORE','z',{members}"), true),
         (2, format!("'ZMSCORE','z',{members}"), false),
     ] {
-        let script = format!("redis.setresp({resp})~for~i=1,1000~do~redis.call({call})~end");
+        let script = format!("redis.setresp({resp})~for~i=1,950~do~redis.call({call})~end");
         let reply = pair.run(&format!("EVAL {script} 0"));
         assert_eq!(reply.contains("(script-steps-max)"), is_ended, "RESP{resp} {call}: {reply}");
     }
