@@ -15,8 +15,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SLICE_WORK: usize = 4096;
 /// Empty pages are released when the waste has grown by this much, or by a tenth of the memory in use.
 const RELEASE_BYTES_MIN: u64 = 16 << 20;
-/// Releasing pages takes at most this part of the time.
-const RELEASE_SHARE_DIVISOR: u32 = 100;
+/// The share of the time for releasing pages in percent, while no defragmentation is needed.
+const RELEASE_EFFORT: u64 = 1;
+/// A release may have waited for a slow command, so the pause after it is limited.
+const RELEASE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// If the waste has not grown, a pass is repeated only after this time.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -72,17 +74,35 @@ impl Node {
                 stats.kept.update(|count| count + std::mem::take(&mut mover.kept));
                 stats.time.update(|time| time + spent);
                 // The time may include waiting for a slow command.
-                clock::sleep((spent * (100 - effort as u32) / effort as u32).min(POLL_INTERVAL)).await;
+                clock::sleep(pause_after(spent, effort).min(POLL_INTERVAL)).await;
             }
         }
         stats.effort.set(0);
     }
 
-    async fn release_pages(&self, pages: Pages) {
+    async fn release_pages(&self, pages: Pages) -> Release {
         let began = Instant::now();
         self.replica.on_executor(pages.release).await;
-        clock::sleep((began.elapsed() * RELEASE_SHARE_DIVISOR).min(60 * POLL_INTERVAL)).await;
+        Release { spent: began.elapsed(), ended: Instant::now() }
     }
+}
+
+/// A finished release of pages.
+struct Release {
+    spent: Duration,
+    ended: Instant,
+}
+
+impl Release {
+    /// Whether the next release would exceed `effort` percent of the time.
+    fn is_too_recent(&self, effort: u64) -> bool {
+        self.ended.elapsed() < pause_after(self.spent, effort).min(RELEASE_PAUSE_MAX)
+    }
+}
+
+/// The pause after which `spent` is `effort` percent of the time.
+fn pause_after(spent: Duration, effort: u64) -> Duration {
+    spent * (100 - effort as u32) / effort as u32
 }
 
 /// Background task.
@@ -91,12 +111,18 @@ pub(crate) async fn run(node: Rc<Node>) {
     // The least waste since the last release and since the last pass. It cannot be recovered, so only its
     // growth counts.
     let (mut after_release, mut after_pass, mut passed) = (0, 0, Instant::now());
+    let mut release = Release { spent: Duration::ZERO, ended: Instant::now() };
     loop {
         clock::sleep(POLL_INTERVAL).await;
         let wasted = node.wasted_bytes();
         (after_release, after_pass) = (after_release.min(wasted), after_pass.min(wasted));
+        // A pass ends with a release, so it waits too, but only as long as its own share requires.
+        if release.is_too_recent(node.defrag_effort().unwrap_or(RELEASE_EFFORT)) {
+            continue;
+        }
+
         if wasted - after_release > RELEASE_BYTES_MIN.max(node.process.used() / 10) {
-            node.release_pages(pages).await;
+            release = node.release_pages(pages).await;
             after_release = node.wasted_bytes();
         }
 
@@ -104,7 +130,7 @@ pub(crate) async fn run(node: Rc<Node>) {
         if let Some(effort) = node.defrag_effort().filter(|_| has_grown) {
             let before = node.wasted_bytes();
             node.defragment(pages, effort).await;
-            node.release_pages(pages).await;
+            release = node.release_pages(pages).await;
             (after_release, passed) = (node.wasted_bytes(), Instant::now());
             // A pass that has recovered much may have missed more.
             after_pass = if after_release < before - before / 4 || !node.config.activedefrag() {
