@@ -29,6 +29,8 @@ def start(cluster, readers, arguments=list):
     reset(cluster.nodes[0], range(10))
     for node in cluster.nodes[::-1]:
         eventually(lambda: attempt(node, *COUNT) == [10], f"{node} searches")
+        # A node forwards to a new reader only after that has answered a probe.
+        eventually(lambda: all(member["reachable"] for member in node.members().values()), f"{node} reaches all members")
     return cluster.nodes
 
 
