@@ -69,11 +69,11 @@ fn the_operator_finds_an_older_copy_that_votes_after_a_restart() {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
-    find(Bug::CopyIsNotInformed, Promise::OneWriter, 987);
+    find(Bug::CopyIsNotInformed, Promise::OneWriter, 1231);
 }
 
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_backups_that_join_two_histories() {
-    find(Bug::BackupTrustsIndex, Promise::Restorable, 28);
+    find(Bug::BackupTrustsIndex, Promise::Restorable, 30);
 }
