@@ -78,6 +78,7 @@ class Server(Node):
 
     def wait_ready(self) -> "Server":
         assert self.becomes_ready(), f"{self} has exited:\n{self.log()[-2000:]}"
+        self.wait_users_saved(self.hosts.path(DATA_DIRECTORY, self.on))
         return self
 
     def wait_exit(self) -> int:

@@ -5,6 +5,7 @@ import time
 import pytest
 from support.cluster import PATIENCE, eventually
 from support.resp_client import ErrorReply
+from support.two_regions import start_regions
 
 
 @pytest.fixture
@@ -153,6 +154,40 @@ def test_a_loading_node_answers_large_commands_with_loading(cluster):
     users.unlink()
     with load_alone() as c:
         assert codes(c, [("AUTH", "secret"), *large]) == ["LOADING"] * 6
+
+
+@pytest.mark.parametrize("password", [None, "secret"])
+@pytest.mark.parametrize("command", [("REGION", "TAKEOVER", "east"), ("RECOVER", "ACCEPT-LOSS", 1)], ids=["takeover", "recovery"])
+def test_a_survivor_without_its_users_serves_after_the_steps_of_the_runbook(make_cluster, command, password):
+    cluster = make_cluster(["write-timeout=30000"])
+    if "TAKEOVER" in command:
+        (lost,), (survivor,) = start_regions(cluster, 1)
+    else:
+        lost, survivor = cluster.start(2).nodes
+    login = [("AUTH", password)] if password else []
+
+    def ask(node, *args):
+        with node.connect(timeout=60) as connection:
+            return connection.pipeline([*login, args])[-1]
+
+    lost.call("ACL", "SETUSER", "app", "on", ">other")
+    if password:
+        lost.call("CONFIG", "SET", "requirepass", password)
+    assert ask(lost, "SET", "k", "v") == "OK"
+    eventually(lambda: ask(survivor, "GET", "k") == b"v", "the survivor has the write")
+    survivor.terminate()
+    lost.kill()
+    users = survivor.folder / "users"
+    users.unlink()
+    survivor.launch()
+    eventually(lambda: "does not know the users" in str(ask(survivor, "QUORATE", *command)), "the error names the cause")
+
+    survivor.kill()
+    users.write_text(f"user default on {'>' + password if password else 'nopass'} ~* &* +@all\n")
+    survivor.launch()
+    eventually(lambda: not isinstance(ask(survivor, "QUORATE", *command), ErrorReply), "the command succeeds", timeout=60)
+    eventually(lambda: ask(survivor, "GET", "k") == b"v", "the survivor serves")
+    eventually(lambda: "user app " in users.read_text(), "the file has the users of the cluster")
 
 
 @pytest.mark.extended

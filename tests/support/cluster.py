@@ -256,6 +256,11 @@ class Node:
             return self.status()["leader"]
 
         eventually(answers, f"{self} serves clients", timeout)
+        self.wait_users_saved(self.folder)
+
+    def wait_users_saved(self, directory: Path) -> None:
+        """A new node that is killed during its first write of the users admits nobody until it has a majority again."""
+        eventually(lambda: not (directory / "users.new").exists() or (directory / "users").exists(), f"{self} has saved its users")
 
 
 class Cluster:

@@ -92,6 +92,11 @@ pub(crate) const LOADING: CommandError = CommandError::fixed(
     "LOADING this node has not caught up with the cluster since it was started: QUORATE STATUS shows how far \
      it is. Nothing was applied",
 );
+/// Without a majority the node stays in this state, and also refuses a takeover and a recovery.
+pub(crate) const LACKS_USERS: CommandError = CommandError::fixed(
+    "LOADING this node has not caught up with the cluster since it was started, and does not know the users: \
+     the file `users` in its data directory is missing or outdated. Nothing was applied",
+);
 pub(crate) const LACKS_KEYS: CommandError = CommandError::fixed(
     "LOADING this cluster waits for the keys of its restore: load the file of --keys-to. Nothing was applied",
 );
@@ -369,7 +374,7 @@ impl State {
             return Some(Dispatch::WhenResumed);
         }
 
-        let Some(users) = users else { return Some(self.refuse(&LOADING)) };
+        let Some(users) = users else { return Some(self.refuse(&LACKS_USERS)) };
         if !runs_while_loading(command, args) || commands::asks_leader(&self.node, command, args) {
             return Some(self.refuse(&LOADING));
         }

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 use super::{CommandResult, Cx, check_name};
 use crate::acl::Context;
 use crate::connection::auth::Credentials;
-use crate::dispatch::{LOADING, State};
+use crate::dispatch::{LACKS_USERS, LOADING, State};
 use crate::node::logins;
 
 const WRONG_PASSWORD: CommandError =
@@ -65,7 +65,7 @@ pub(crate) fn is_login_refused(users: &Acl, args: &[&[u8]]) -> bool {
 }
 
 fn known_users(cx: &Cx<'_>) -> Result<Arc<Acl>, CommandError> {
-    cx.node.known_users().ok_or(LOADING)
+    cx.node.known_users().ok_or(LACKS_USERS)
 }
 
 pub(super) fn hello(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
