@@ -29,8 +29,6 @@ def start(cluster, readers, arguments=list):
     reset(cluster.nodes[0], range(10))
     for node in cluster.nodes[::-1]:
         eventually(lambda: attempt(node, *COUNT) == [10], f"{node} searches")
-        # A node forwards to a new reader only after that has answered a probe.
-        eventually(lambda: all(member["reachable"] for member in node.members().values()), f"{node} reaches all members")
     return cluster.nodes
 
 
@@ -149,11 +147,17 @@ def test_searches_survive_all_but_the_last_reader(make_cluster):
     def assert_searches():
         assert [attempt(gateway, *COUNT) for _ in range(4)] == [[10]] * 4
 
+    def wait_chosen(reader):
+        """The gateway forwards only to a reader that has answered its periodic probe."""
+        before = counter(reader, "queries")
+        eventually(lambda: attempt(gateway, *COUNT) and counter(reader, "queries") > before, f"the gateway forwards to {reader}")
+
+    wait_chosen(second)
     first.stop()
     assert_searches()
     eventually(lambda: not gateway.members()[first.number]["reachable"], "the reader is known to hang")
     first.cont()
-    eventually(lambda: gateway.members()[first.number]["reachable"], "the reader is back")
+    wait_chosen(first)
     second.kill()
     assert_searches()
 
