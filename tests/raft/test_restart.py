@@ -1,5 +1,6 @@
 """What a node that has just started shows to clients: nothing that is older than what it knew."""
 
+import hashlib
 import time
 
 import pytest
@@ -156,23 +157,25 @@ def test_a_loading_node_answers_large_commands_with_loading(cluster):
         assert codes(c, [("AUTH", "secret"), *large]) == ["LOADING"] * 6
 
 
-@pytest.mark.parametrize("password", [None, "secret"])
+@pytest.mark.parametrize("administrator", ["default", "admin"])
 @pytest.mark.parametrize("command", [("REGION", "TAKEOVER", "east"), ("RECOVER", "ACCEPT-LOSS", 1)], ids=["takeover", "recovery"])
-def test_a_survivor_without_its_users_serves_after_the_steps_of_the_runbook(make_cluster, command, password):
+def test_a_survivor_without_its_users_serves_after_the_steps_of_the_runbook(make_cluster, command, administrator):
     cluster = make_cluster(["write-timeout=30000"])
     if "TAKEOVER" in command:
         (lost,), (survivor,) = start_regions(cluster, 1)
     else:
         lost, survivor = cluster.start(2).nodes
-    login = [("AUTH", password)] if password else []
+    password = "two words"
+    digest = hashlib.sha256(password.encode()).hexdigest()
 
     def ask(node, *args):
         with node.connect(timeout=60) as connection:
-            return connection.pipeline([*login, args])[-1]
+            return connection.pipeline([("AUTH", administrator, password), args])[-1]
 
     lost.call("ACL", "SETUSER", "app", "on", ">other")
-    if password:
-        lost.call("CONFIG", "SET", "requirepass", password)
+    if administrator != "default":
+        lost.call("ACL", "SETUSER", administrator, "on", f"#{digest}", "~*", "&*", "+@all")
+        assert ask(lost, "ACL", "SETUSER", "default", "off") == "OK"
     assert ask(lost, "SET", "k", "v") == "OK"
     eventually(lambda: ask(survivor, "GET", "k") == b"v", "the survivor has the write")
     survivor.terminate()
@@ -183,7 +186,7 @@ def test_a_survivor_without_its_users_serves_after_the_steps_of_the_runbook(make
     eventually(lambda: "does not know the users" in str(ask(survivor, "QUORATE", *command)), "the error names the cause")
 
     survivor.kill()
-    users.write_text(f"user default on {'>' + password if password else 'nopass'} ~* &* +@all\n")
+    users.write_text(f"user default off\nuser {administrator} on #{digest} ~* &* +@all\n")
     survivor.launch()
     eventually(lambda: not isinstance(ask(survivor, "QUORATE", *command), ErrorReply), "the command succeeds", timeout=60)
     eventually(lambda: ask(survivor, "GET", "k") == b"v", "the survivor serves")
