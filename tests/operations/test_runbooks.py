@@ -6,7 +6,6 @@ import threading
 import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 import redis
@@ -17,7 +16,8 @@ from runbook import PAGES, Runbook, group
 from runbook_hosts import DATA_DIRECTORY, Hosts
 from support.backups import KEY_PAIRS, now, ship
 from support.clocks import HOUR, YEAR, WallClock, log_ahead
-from support.cluster import HTTP_OFFSET, REPOSITORY, SHARDS, binary, eventually
+from support.cluster import HTTP_OFFSET, REPOSITORY, SHARDS, eventually
+from support.injection import require_injectable_bugs
 from support.fatal_requests import ENDLESS, FATAL, STEPS_MAX, crash_loop, named_request
 from support.load import Load
 from support.mock_s3 import Bucket
@@ -209,8 +209,7 @@ def discard_as_printed(page, nodes, text):
 
 @scenario("operations/runbooks/internal-error.md")
 def internal_error(page):
-    if Path(binary()).parent.name == "release":
-        pytest.skip("a release build has no injected bugs")
+    require_injectable_bugs()
     hosts = page.hosts
     hosts.environment["QUORATE_INJECT_BUG"] = "HandlerPanics"
     nodes = page.start_cluster()

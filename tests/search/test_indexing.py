@@ -4,11 +4,11 @@ import random
 import select
 import socket
 import time
-from pathlib import Path
 
 import pytest
 
-from support.cluster import binary, eventually
+from support.cluster import eventually
+from support.injection import require_injectable_bugs
 from support.resp_client import ErrorReply
 from searching import refused
 
@@ -321,8 +321,7 @@ def test_a_script_that_searches_ends_before_writes_would_fail(make_cluster):
 
 
 def test_a_panic_fails_only_the_searches_of_its_index(make_cluster):
-    if Path(binary()).parent.name == "release":
-        pytest.skip("a release build has no injected bugs")
+    require_injectable_bugs()
     cluster = make_cluster()
     cluster.environment = {"QUORATE_INJECT_BUG": "IndexPanics"}
     node = cluster.start(1).nodes[0]

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from support.active_regions import order
 from support.cluster import HTTP_OFFSET, SLOW_ELECTIONS, Cluster, binary, eventually
+from support.injection import require_injectable_bugs
 from support.resp_client import Connection, ErrorReply
 
 pytestmark = pytest.mark.slow_elections
@@ -290,8 +291,7 @@ def test_a_subcommand_says_why_a_handshake_fails(node, pki, tmp_path):
 
 
 def test_trust_by_name_is_caught(make_cluster, pki):
-    if Path(binary()).parent.name == "release":
-        pytest.skip("a release build has no injected bugs")
+    require_injectable_bugs()
     cluster = make_cluster()
     cluster.environment["QUORATE_INJECT_BUG"] = "SelfSignedTrustedByName"
     assert pki.is_served(add(cluster, pki).tls_port, "impostor", "own"), "test_each_refusal_is_logged_with_peer_and_cause would pass"

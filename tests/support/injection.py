@@ -1,8 +1,16 @@
 """Support for tests that inject a bug into a node."""
 
+from pathlib import Path
+
 import pytest
 
-from support.cluster import Node
+from support.cluster import Node, binary
+
+
+def require_injectable_bugs() -> None:
+    """Skips the test if the binary is that of `make build` or `make optimized`."""
+    if Path(binary()).parent.name in ("release", "optimized"):
+        pytest.skip("a release build has no injected bugs")
 
 
 def require_bug(node: Node) -> None:

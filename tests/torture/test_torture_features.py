@@ -2,11 +2,10 @@
 
 import re
 import shutil
-from pathlib import Path
 
 import pytest
 from support import network
-from support.cluster import binary
+from support.injection import require_injectable_bugs
 from support.resp_client import Connection
 from test_torture import WORKLOADS, broken, result, torture, workloads
 
@@ -24,8 +23,7 @@ pytestmark = pytest.mark.extended
     ],
 )
 def test_a_workload_finds_its_bug(tmp_path, monkeypatch, bug, workload, faults, evidence):
-    if Path(binary()).parent.name in ("release", "optimized"):
-        pytest.skip("a release build has no injected bugs")
+    require_injectable_bugs()
     monkeypatch.setenv("QUORATE_INJECT_BUG", bug)
     # A bug shows only if a request meets it. A slow machine sends few requests, so a run may miss it.
     for seed in range(1, 9):
