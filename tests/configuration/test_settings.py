@@ -204,10 +204,11 @@ def test_metrics_in_text(cluster):
 
     eventually(lambda: page(leader)["quorate_commands_processed_total"] > 0, "figures of the serving thread")
     for node in cluster.nodes:
+        eventually(lambda node=node: page(node)["quorate_applied_index"] > 0, "the replica has published its progress")
         figures = page(node)
         assert figures["quorate_leader"] == (node is leader)
         assert figures["quorate_voters"] == 3 and figures["quorate_term"] == leader.status()["term"]
-        assert figures["quorate_applied_index"] > 0 and figures["quorate_ready"] == 1
+        assert figures["quorate_ready"] == 1
 
 
 def test_full_digests_of_all_nodes_are_equal(cluster):

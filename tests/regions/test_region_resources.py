@@ -40,16 +40,15 @@ def test_a_file_of_changesets_outlasts_a_failed_read(region):
     east.terminate()
     files = list((east.folder / "changesets").iterdir())
     assert files
-    # A directory in its place makes each read fail.
+    # A link to a directory makes each read fail, and a rename replaces it atomically. The node gives up a file that it finds missing.
     for file in files:
         file.rename(east.folder.parent / file.name)
-        file.mkdir()
+        file.symlink_to(east.folder / "log")
     east.restart()
     heal(east, west)
     eventually(lambda: "cannot be read" in east.log(), "a read has failed")
 
     for file in files:
-        file.rmdir()
         (east.folder.parent / file.name).rename(file)
     eventually(lambda: west.call("GET", "k") == b"v", "the write arrives", timeout=60)
 

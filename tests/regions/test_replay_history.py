@@ -32,7 +32,10 @@ def file_of(node):
 def three_and_one(make_cluster):
     """Three nodes in the primary region. The standby has one, which has all data so far and is down."""
     cluster = make_cluster(["shard-logs=shared"])
-    east = [cluster.add("--region", "east") for _ in range(3)]
+    # Nodes that join one at a time get their numbers as IDs.
+    for _ in range(3):
+        cluster.add("--region", "east").wait_answers()
+    east = list(cluster.nodes)
     cluster.wait_voters(3)
     west = cluster.add("--region", "west")
     west.wait_answers()
