@@ -22,6 +22,8 @@ def release(tmp_path):
 def install_and_lose_pod_0(release, values=VALUES):
     release.apply(render("--set", values))
     release.members()
+    # The list shows the new voters during joint consensus, which still needs the first node for a quorum.
+    eventually(lambda: "voters promoted" in release.pods[0].log(), "the promotion is complete", timeout=PATIENCE)
     release.pods[0].remove()
     eventually(lambda: '"failures_to_spare": 0' in release.pods[2].get("/status"), "node 2 misses node 0", timeout=PATIENCE)
 
