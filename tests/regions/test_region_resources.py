@@ -33,22 +33,28 @@ def heal(*nodes):
         node.link.heal()
 
 
-def test_a_file_of_changesets_outlasts_a_failed_read(region):
+@pytest.mark.parametrize("fault", ["unreadable", "missing"])
+def test_a_file_of_changesets_outlasts_a_failed_read(region, fault):
     east, west = partitioned(region)
     write_backlog(east)
     east.call("SAVE")
     east.terminate()
     files = list((east.folder / "changesets").iterdir())
     assert files
-    # A link to a directory makes each read fail, and a rename replaces it atomically. The node gives up a file that it finds missing.
+    # A directory in its place makes each read fail.
     for file in files:
         file.rename(east.folder.parent / file.name)
-        file.symlink_to(east.folder / "log")
+        file.mkdir()
     east.restart()
+    if fault == "missing":
+        for file in files:
+            file.rmdir()
     heal(east, west)
     eventually(lambda: "cannot be read" in east.log(), "a read has failed")
 
     for file in files:
+        if fault == "unreadable":
+            file.rmdir()
         (east.folder.parent / file.name).rename(file)
     eventually(lambda: west.call("GET", "k") == b"v", "the write arrives", timeout=60)
 

@@ -384,7 +384,8 @@ impl Changesets {
             let path = path.display();
             tracing::warn!(%error, "{path} cannot be read: fetching its changesets from another node");
         }
-        if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) {
+        // A missing file may return, and a queued removal would then delete it.
+        if error.kind() == io::ErrorKind::InvalidData {
             self.remove_segment(state, group, start);
         }
         false
