@@ -17,8 +17,8 @@ from runbook_hosts import DATA_DIRECTORY, Hosts
 from support.backups import KEY_PAIRS, now, ship
 from support.clocks import HOUR, YEAR, WallClock, log_ahead
 from support.cluster import HTTP_OFFSET, REPOSITORY, SHARDS, eventually
-from support.injection import require_injectable_bugs
 from support.fatal_requests import ENDLESS, FATAL, STEPS_MAX, crash_loop, named_request
+from support.injection import require_injectable_bugs
 from support.load import Load
 from support.mock_s3 import Bucket
 from support.resp_client import ErrorReply, as_map
