@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 from support.active_regions import group, merge
+from support.backups import warnings
 from support.cluster import binary, eventually
 from support.resp_client import ErrorReply
 
@@ -33,7 +34,7 @@ def heal(*nodes):
         node.link.heal()
 
 
-@pytest.mark.parametrize("fault", ["unreadable", "missing"])
+@pytest.mark.parametrize("fault", ["unreadable", "missing", "partly-copied"])
 def test_a_file_of_changesets_outlasts_a_failed_read(region, fault):
     east, west = partitioned(region)
     write_backlog(east)
@@ -46,16 +47,26 @@ def test_a_file_of_changesets_outlasts_a_failed_read(region, fault):
         file.rename(east.folder.parent / file.name)
         file.mkdir()
     east.restart()
-    if fault == "missing":
+    if fault != "unreadable":
         for file in files:
             file.rmdir()
-    heal(east, west)
-    eventually(lambda: "cannot be read" in east.log(), "a read has failed")
+    with ExitStack() as stack:
+        # A copy writes to the file that it has opened, even if the node has removed that meanwhile.
+        copies = {file: stack.enter_context(file.open("wb")) for file in files if fault == "partly-copied"}
+        heal(east, west)
+        eventually(lambda: "cannot be read" in east.log(), "a read has failed")
+        east.link.cut()
+        west.link.cut()
+        eventually(lambda: "changesets" in warnings(east), "the node has noticed the gap")
+        for file, copy in copies.items():
+            copy.write((east.folder.parent / file.name).read_bytes())
 
-    for file in files:
+    for file in set(files) - set(copies):
         if fault == "unreadable":
             file.rmdir()
         (east.folder.parent / file.name).rename(file)
+    eventually(lambda: "changesets" not in warnings(east), "the node reads the file without a request for it")
+    heal(east, west)
     eventually(lambda: west.call("GET", "k") == b"v", "the write arrives", timeout=60)
 
 

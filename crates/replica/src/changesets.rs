@@ -14,9 +14,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
-use quorate_env::{Disk, Op, Queue};
+use quorate_env::{Disk, Instant, Op, Queue};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::Keyspace;
 use quorate_keyspace::level::NEWEST;
@@ -29,6 +30,8 @@ use crate::durable::{durable, write_atomically};
 const DIRECTORY: &str = "changesets";
 /// A segment is written at this size. Reading one pauses the node.
 const SEGMENT_BYTES: u64 = 1 << 20;
+/// A damaged file is read again at most this often.
+const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Files are removed in steps this far apart. On a file system that discards freed blocks, a burst delays the
 /// fsync of the log.
@@ -51,6 +54,8 @@ struct Segment {
     /// The last read of the file has failed. The file may be the only copy, so it stays until another
     /// arrives.
     is_unreadable: bool,
+    /// When that read has found the file damaged.
+    damaged_at: Option<Instant>,
     /// The consecutive changesets of that other copy so far. Its source may lack the later ones.
     fetched: Vec<Changeset>,
 }
@@ -365,9 +370,13 @@ impl Changesets {
     }
 
     /// Reads the file of a segment into the cache. After a failure the segment counts as missing, so that it
-    /// is fetched from another node. Only a damaged file is removed.
+    /// is fetched from another node. The file stays: an operator may be copying it back.
     fn load(&self, state: &mut State, group: u64, start @ (region, _): Start) -> bool {
         let segment = state.segments.get_mut(&start).expect("the caller has found it");
+        if segment.damaged_at.is_some_and(|at| at.elapsed() < REREAD_INTERVAL) {
+            return false;
+        }
+
         let path = self.path(group, start, segment.last);
         let read = self.read_file(&path, start, segment.last);
         let was_unreadable = std::mem::replace(&mut segment.is_unreadable, read.is_err());
@@ -384,10 +393,7 @@ impl Changesets {
             let path = path.display();
             tracing::warn!(%error, "{path} cannot be read: fetching its changesets from another node");
         }
-        // A missing file may return, and a queued removal would then delete it.
-        if error.kind() == io::ErrorKind::InvalidData {
-            self.remove_segment(state, group, start);
-        }
+        segment.damaged_at = (error.kind() == io::ErrorKind::InvalidData).then(Instant::now);
         false
     }
 

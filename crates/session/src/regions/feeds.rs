@@ -382,6 +382,13 @@ pub(super) async fn fill_gaps(node: &Node) {
             advanced_at = Instant::now();
         }
         for (region, first, last) in missing {
+            // This node's own file may be readable again, and no other node may have it.
+            drop(node.changesets.read(region, first, 1));
+            if node.changesets.first_missing(region, first - 1) > first {
+                advanced_at = Instant::now();
+                continue;
+            }
+
             let addresses = [node.own_region_addresses(), node.addresses_of(|other| other != me)].concat();
             if let Ok(Pulled::Changesets(mut changesets, _)) = sources
                 .entry(region)
