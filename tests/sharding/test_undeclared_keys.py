@@ -5,6 +5,8 @@ from collections.abc import Callable
 
 import pytest
 from support.cluster import Cluster, Node, eventually
+from support.resp_client import encode
+from support.shards import rows
 
 pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
 
@@ -53,7 +55,7 @@ def test_a_listing_before_a_swap_or_a_flush_needs_no_copy_of_all_keys(node: Node
         assert replies[-1] == [[f"n:{KEYS}".encode()], "OK"]
 
 
-# Up to 1,000 keys are locked one by one.
+# Above 1,000 keys, only one more round locks keys by name.
 @pytest.mark.parametrize(("count", "limit"), [(900, "256kb"), (4000, "1mb")])
 def test_the_keys_of_a_wrong_guess_are_not_charged(node: Node, count: int, limit: str) -> None:
     shard = node.call("QUORATE", "SLOTS", "OF", "ids")
@@ -61,7 +63,7 @@ def test_the_keys_of_a_wrong_guess_are_not_charged(node: Node, count: int, limit
     cache = next(name for name in names if node.call("QUORATE", "SLOTS", "OF", name) != shard)
     sort = "return redis.call('SORT', KEYS[1], 'BY', 'n:*', 'LIMIT', 0, 1)"
     unless_cached = f"if redis.call('EXISTS', ARGV[1]) == 0 then {sort} end return 1"
-    # The loop makes the transaction lock all logs before it asks for a listing.
+    # The loop gives the transaction a discovery run before it asks for a listing.
     read = "for i = 1, 20 do local n = redis.call('GET', 'n:'..i) + 1 end"
     if_empty = f"{read} if redis.call('DBSIZE') == 0 then {sort} end return 1"
 
@@ -99,3 +101,26 @@ def test_copies_beyond_the_limit_are_refused(node: Node) -> None:
         c.call("CONFIG", "SET", "request-memory-max", "100mb")
         replies = c.pipeline([("MULTI",), ("RANDOMKEY",), ("EVAL", INCREMENT, 0, KEYS), ("EXEC",)])
         assert replies[-1][-1] == 1
+
+
+def test_a_script_with_many_undeclared_keys_locks_no_others(make_cluster: Callable[[list[str]], Cluster]) -> None:
+    settings = ["shards=2", "shard-logs=separate", "write-timeout=10000", "script-steps-max=100000000000"]
+    cluster = make_cluster(settings).start(3)
+    node = cluster.leader()
+    eventually(lambda: node.status()["slots-to-move"] == 0, "all shards have their slots")
+    node.call("MSET", *(word for n in range(1, 2001) for word in (f"n:{n}", 7)), timeout=120)
+    leaders = {row["leader"] for row in rows(node)}
+    busy = next(other for other in cluster.others(node) if other.number not in leaders)
+
+    # An endless transaction keeps a key of each log locked, so no other can lock a whole log.
+    with busy.open_socket() as socket:
+        socket.sendall(encode("EVAL", "redis.call('SET', KEYS[1], 1) while true do end", 2, "{a}", "{b}"))
+        try:
+            with node.connect(timeout=120) as c:
+                eventually(lambda: "HELD" in str(c.pipeline([("DEL", "{a}")])), "it has its locks", timeout=60)
+                # The first script ends at each missing key. The second one names all keys in its first run.
+                assert c.call("EVAL", INCREMENT, 0, 2000) == 1
+                assert c.call("EVAL", "for i = 1, 2000 do redis.call('INCR', 'n:'..i) end", 0) is None
+                assert c.call("MGET", "n:1", "n:2000") == [b"9", b"9"]
+        finally:
+            busy.kill()

@@ -25,6 +25,11 @@ use crate::two_phase_commit::{Attempt, CONFLICT, LockRequest, TxnError};
 const ROUNDS_MAX: usize = 8;
 /// A transaction with more keys than this locks all shards.
 const KEYS_MAX: usize = 1000;
+/// The most room in the lock tables that the [last round by name](LockSet::begin_last_round_by_name) takes.
+/// That is half of one table (R39), so that other transactions still get their locks.
+const LOCK_BYTES_MAX: usize = 32 << 20;
+/// What a lock table charges for a key, beside its name.
+const LOCK_RECORD_BYTES: usize = 128;
 /// A transaction that still lacks keys after this many discovery runs loads all keys.
 const DISCOVERIES_MAX: usize = 4;
 /// The approximate backoff after the first lock conflict, in microseconds.
@@ -98,7 +103,7 @@ async fn run_with_retries(
     // All attempts have the same age, so that the transaction gains priority over newer ones (R33).
     let age_ms = node.now_ms();
     let all = changes_shared_state(request).then_some(AllKeys::Locked);
-    let mut needs = LockSet { keys, all, shards: BTreeSet::new() };
+    let mut needs = LockSet { keys, all, ..LockSet::default() };
     let mut backoff_us = BACKOFF_US_MIN;
     let mut has_backed_off = false;
     let pop_deadline = empty_pop_deadline(request, blocked_client);
@@ -129,7 +134,7 @@ async fn run_with_retries(
                 // Without a recorded failure, the job would lock all shards again every second.
                 request.job_failure.get_or_init(|| error);
                 request.start_timeout_at(Instant::now());
-                needs = LockSet { keys: keys_to_lock(request), all: None, shards: BTreeSet::new() };
+                needs = LockSet { keys: keys_to_lock(request), ..LockSet::default() };
                 continue;
             }
             Err(TxnError::Failed(error)) => request.fail(&error),
@@ -238,18 +243,41 @@ fn is_subcommand(args: &[&[u8]], command: &[u8], subcommand: &[u8]) -> bool {
 }
 
 /// The locks that a transaction is known to need. The next attempt requests all of them at once.
+#[derive(Default)]
 struct LockSet {
     keys: Keys,
     /// Set if all shards are locked as a whole, instead of `keys`.
     all: Option<AllKeys>,
     /// The participants, with or without keys.
     shards: BTreeSet<usize>,
+    /// Set once [`Self::begin_last_round_by_name`] has returned true.
+    has_had_last_round: bool,
 }
 
 impl LockSet {
+    fn has_reached_limit(&self, round: usize) -> bool {
+        round >= ROUNDS_MAX || self.keys.len() > KEYS_MAX
+    }
+
+    /// Whether this round still locks keys by name, although it has reached a limit. A script with many
+    /// undeclared keys may run for seconds, and a lock on all shards would fail the clients of other keys.
+    fn begin_last_round_by_name(&mut self, request: &Request, round: usize) -> bool {
+        let begins = round > 0
+            && self.all.is_none()
+            && !self.has_had_last_round
+            && self.has_reached_limit(round)
+            && !request.node.shards.all().iter().any(Replica::is_non_hosting);
+        self.has_had_last_round |= begins;
+        begins
+    }
+
+    fn fits_lock_tables(&self) -> bool {
+        self.keys.iter().map(|key| LOCK_RECORD_BYTES + key.len()).sum::<usize>() <= LOCK_BYTES_MAX
+    }
+
     /// Changes to locks on all shards, or to loading all keys, if that is cheaper than further rounds.
     fn escalate(&mut self, request: &Request, round: usize, remote_reads: &RemoteReads) {
-        if round >= ROUNDS_MAX || self.keys.len() > KEYS_MAX {
+        if self.has_reached_limit(round) {
             self.all = self.all.max(Some(AllKeys::Locked));
         }
         if self.all.is_some() && remote_reads.are_all_keys_worth_fetching(request) {
@@ -322,8 +350,21 @@ async fn lock_and_execute(
     let mut unlocked_keys = Vec::from_iter(needs.keys.iter().cloned());
     let mut remote_reads = RemoteReads::default();
     let mut round = 0;
+    let mut is_last_round = false;
     loop {
-        needs.escalate(request, round, &remote_reads);
+        let is_by_name = needs.begin_last_round_by_name(request, round);
+        if is_by_name && round >= ROUNDS_MAX {
+            let found = guess_keys(request, txn, needs, seed).await;
+            unlocked_keys.extend(found.into_iter().filter(|key| needs.keys.insert(key.clone())));
+        }
+        if !(is_by_name && needs.fits_lock_tables()) {
+            needs.escalate(request, round, &remote_reads);
+        }
+        // The runs before and in that round may take seconds, and must leave time to wait for locks.
+        let was_by_name = std::mem::replace(&mut is_last_round, is_by_name);
+        if is_by_name || was_by_name {
+            request.start_timeout_at(Instant::now());
+        }
         // Pushes that were held back behind a discarded reply must precede the next reply (R42).
         request.client.postpone();
         if needs.all == Some(AllKeys::Loaded) && !request.may_copy_all_keys() {
@@ -371,6 +412,25 @@ async fn lock_and_execute(
         unlocked_keys.extend(ran.missing.into_iter().map(Rc::from));
         needs.keys.extend(unlocked_keys.iter().cloned());
     }
+}
+
+/// The keys that a discovery run finds while the shards are not locked. Other clients may change the outcome,
+/// so the next run can still lack keys.
+async fn guess_keys(request: &Rc<Request>, txn: &Attempt, needs: &LockSet, seed: u64) -> Vec<Rc<[u8]>> {
+    let mut input = RunInput {
+        keys: needs.keys.clone(),
+        all: Some(AllKeys::Locked),
+        base: *txn.shards.first().expect("an earlier round has locked a shard"),
+        time_ms: txn.time_ms(),
+        seed,
+        remote_reads: RemoteReads::default(),
+    };
+    let discover = move |request: &Request| {
+        // A replica may have moved away since the last check.
+        let hosts_all = !request.node.shards.all().iter().any(Replica::is_non_hosting);
+        if hosts_all { request.discover_keys(&mut input) } else { Vec::new() }
+    };
+    request.on_executor(discover).await.into_iter().map(Rc::from).collect()
 }
 
 /// Acquires the locks in `needs`. Of the keys, only `unlocked_keys` are requested. Round 0 also validates and

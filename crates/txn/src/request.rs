@@ -198,7 +198,7 @@ impl Request {
         (collector.replies, ran)
     }
 
-    /// Runs the request only to find the keys that `input` lacks. All shards must be locked and hosted.
+    /// Runs the request only to find the keys that `input` lacks. All shards must be hosted.
     pub(crate) fn discover_keys(&self, input: &mut RunInput) -> Vec<Vec<u8>> {
         let node = &self.node;
         let mut workspace = node.txn_state.workspace.borrow_mut();

@@ -1,5 +1,5 @@
 //! Loads the keys of a script's commands into a workspace just before each needs them, so that one run finds
-//! all undeclared keys. All logs must be locked, and on this node.
+//! all undeclared keys. All logs must be on this node.
 //!
 //! Such a discovery run only finds names. An ordinary run follows, which has those keys from its start. So an
 //! inexact state here can cost a further run, but it cannot change a reply or a write.

@@ -324,10 +324,10 @@ impl Workspace {
     /// Executes the commands only to find the keys that they need beyond the loaded ones. A script loads each
     /// from `logs` when it needs it, until the copies exceed their limit.
     ///
-    /// `logs` are all shards, from shard 0 on, and must be locked. The next run needs a new [`Self::begin`].
+    /// `logs` are all shards, from shard 0 on. They need no lock. The next run needs a new [`Self::begin`].
     pub fn discover(&mut self, logs: &[&Keyspace], header: &Header) -> Vec<Vec<u8>> {
         let set = self.access_set();
-        debug_assert!(set.all_locked, "a key is loaded only under a lock");
+        debug_assert!(set.all_locked, "a discovery run may load any key");
         debug_assert!(set.remote.is_empty(), "a discovery run makes no calls to other nodes");
         self.prepare(logs[0], header);
 
