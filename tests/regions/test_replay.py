@@ -84,6 +84,25 @@ def test_failures_name_their_writes(node, tmp_path):
         assert connection.pipeline([("SELECT", 2), ("LRANGE", "b", 0, -1)])[1] == [b"1", b"2"]
 
 
+def test_only_the_failed_commands_are_retried_and_only_once(node, tmp_path):
+    transaction = [("MULTI",), ("INCR", "n"), ("SELECT", 2), ("INCR", "n"), ("RPUSH", "jobs", 1), ("EXEC",)]
+    script = ("EVAL", "redis.call('INCR', KEYS[1]) redis.call('RPUSH', KEYS[2], 2)", 2, "n", "jobs")
+    file = file_of(tmp_path, [*transaction, script])
+    with node.connect() as connection:
+        connection.pipeline([("SELECT", 2), ("SET", "jobs", "newer")])
+        for options in (["--overwrite-all"], [], ["--retry", "1"]):
+            code, text = replay(node, file, *options)
+            assert code == 1 and "complete: 2 of 2 writes have failed" in text and text.endswith("--retry 1\n"), text
+
+        connection.call("RENAME", "jobs", "moved")
+        for outcome in ("are now applied", "not retried"):
+            text = replay(node, file, "--retry", "1,2")[1]
+            assert outcome in text.splitlines()[2] and "not retried" in text.splitlines()[4], text
+            assert text.endswith("complete: 1 of 2 writes have failed or need a check\n"), text
+        assert connection.pipeline([("LRANGE", "jobs", 0, -1), ("GET", "n")]) == [[b"1"], b"2"]
+    assert node.call("GET", "n") == b"1"
+
+
 def test_the_progress_outlasts_flushes_and_swaps(node, tmp_path):
     filler = [("INCR", "n")] * 300
     file = file_of(tmp_path, [*filler, ("FLUSHALL",), *filler, ("SWAPDB", 0, 1), *filler])

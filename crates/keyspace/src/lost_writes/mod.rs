@@ -46,14 +46,17 @@ mod streams;
 mod strings;
 mod ttls;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_data::encodings::EncodingRules;
 use quorate_data::level::{NEWEST, behaviour, is_known};
 use quorate_data::rdb;
 use quorate_resp::encode_command;
 
+use crate::command::resolve;
+use crate::command::routing::keys_of;
 use crate::entry::apply::{Host, Outcome};
+use crate::psync::documents::slices;
 use crate::state::keyspace::Keyspace;
 use crate::state::observers::psync_journal::{Journal, JournalEvent};
 use crate::state::regions::changeset::raise;
@@ -95,6 +98,22 @@ pub fn needs_version_above(level: u16, line: &[Vec<u8>]) -> bool {
     is_known(level)
         && name.eq_ignore_ascii_case(b"RESTORE")
         && rest.iter().any(|word| !is_valid(word, level) && is_valid(word, NEWEST))
+}
+
+/// Whether the `failed` commands of a write can be sent again without its `applied` ones. They cannot if they
+/// share a key: an applied one may have set its TTL, or have created and deleted a scratch key.
+#[must_use]
+pub fn can_retry(failed: &[&Words], applied: &[&Words]) -> bool {
+    let applied = Vec::from_iter(applied.iter().map(|line| slices(line)));
+    let applied_keys: BTreeSet<&[u8]> = applied.iter().flat_map(|line| keys_of(line)).collect();
+    let shares_key = |line: &Words| line.iter().any(|word| applied_keys.contains(&word[..]));
+    failed.iter().all(|line| is_single_write(line) && !shares_key(line))
+}
+
+/// Whether a line has no effect if it fails. A script may run in part, hide an error, or rely on other writes
+/// of the file.
+fn is_single_write(line: &[Vec<u8>]) -> bool {
+    resolve(&slices(line)).is_ok_and(|command| command.is_write() && !command.is_script())
 }
 
 /// A keyspace that reports the effects of the entries that it applies.
@@ -372,6 +391,28 @@ impl Keyspace {
         if let Some(mut journal) = self.observers.journal.take() {
             f(self, &mut journal);
             self.observers.journal = Some(journal);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(text: &str) -> Words {
+        text.split(' ').map(Vec::from).collect()
+    }
+
+    #[test]
+    fn only_a_command_that_stands_alone_is_retried() {
+        for (failed, applied, expected) in [
+            ("RPUSH k 1", "INCR n", true),
+            ("RPUSH k 1", "PEXPIREAT k 1000 NX", false),
+            ("PFMERGE k scratch", "DEL scratch", false),
+            ("EVAL script 1 k", "INCR n", false),
+            ("SELECT 99", "INCR n", false),
+        ] {
+            assert_eq!(can_retry(&[&line(failed)], &[&line(applied)]), expected, "{failed}");
         }
     }
 }

@@ -450,7 +450,7 @@ impl Planner {
             Overwrite::Never => false,
         };
 
-        // No option helps a write that would fail, and no later run would repeat it.
+        // No option helps a write whose jobs would fail.
         let missing_owners = definitions::missing_owners(cluster, &self.options, write)?;
         if overwrites && missing_owners.is_empty() {
             return Ok(Decision::Apply);

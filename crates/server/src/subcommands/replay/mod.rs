@@ -65,6 +65,11 @@ pub(crate) struct Replay {
     #[arg(long)]
     overwrite_all: bool,
 
+    /// Send the failed commands of the writes with these numbers again. Their keys are not checked, so this
+    /// can destroy newer writes
+    #[arg(long, value_name = "NUMBER,...", value_delimiter = ',')]
+    retry: Vec<u64>,
+
     /// Apply the writes of missing keys unless the node has a record of their deletion. This can bring
     /// deleted keys back
     #[arg(long)]
@@ -114,7 +119,9 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
         }
     }
     let total = writes.count();
-    for (option, numbers) in [("--skip", &command.skip), ("--overwrite", &command.overwrite)] {
+    let options =
+        [("--skip", &command.skip), ("--overwrite", &command.overwrite), ("--retry", &command.retry)];
+    for (option, numbers) in options {
         if let Some(number) = numbers.iter().find(|number| !(1..=total).contains(number)) {
             bail!("{option} {number}: the file has the writes 1 to {total}");
         }
@@ -144,7 +151,8 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
         summary.check_no_other_prefix(target.link(), &command.key_prefix)?;
         summary.check_no_overlap(target.link(), &command.key_prefix, &file)?;
     }
-    let has_writes_left = earlier.done < total || target.planner.withheld_count() > 0;
+    let has_writes_left =
+        earlier.done < total || target.planner.withheld_count() > 0 || !command.retry.is_empty();
     if has_writes_left && !command.workers_stopped {
         summary.check_no_workers_needed()?;
     }
@@ -152,6 +160,7 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
     if earlier.done > 0 {
         writeln!(io::stdout(), "an earlier run has stopped after write {} of {total}", earlier.done)?;
     }
+    retry_failed(&file, &command.retry, &mut target)?;
     apply_rest(&file, &command.skip, &mut target)
         .map_err(advise_on_regions)
         .context("the replay has stopped, and continues if you run it again")?;
@@ -164,6 +173,14 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
             io::stdout(),
             "withheld writes: {withheld}. Run the replay again with --overwrite NUMBER to apply one, or with \
              --skip NUMBER to drop it"
+        )?;
+    }
+    let to_retry = Vec::from_iter(target.writes_to_retry()?.iter().map(u64::to_string));
+    if !to_retry.is_empty() {
+        writeln!(
+            io::stdout(),
+            "to repeat the failed commands, remove the cause, and run the replay again with --retry {}",
+            to_retry.join(",")
         )?;
     }
     for other in &others {
@@ -186,7 +203,7 @@ fn advise_on_regions(error: anyhow::Error) -> anyhow::Error {
     )
 }
 
-/// Refuses a file that needs a higher cluster version than `version`. No later run repeats a failed write.
+/// Refuses a file that needs a higher cluster version than `version`. Its writes would fail.
 fn check_version(file: &Path, skip: &[u64], version: u16) -> anyhow::Result<()> {
     let mut writes = Writes::open(file)?;
     while let Some(write) = writes.next()? {
@@ -217,6 +234,28 @@ fn report_unknown(file: &Path, skip: &[u64], target: &mut Target) -> anyhow::Res
         }
     }
     target.confirm(unknown)
+}
+
+/// Repeats the failed commands of these writes, in the order of the file. Skips any other write, so that the
+/// same command line can run twice.
+fn retry_failed(file: &Path, numbers: &[u64], target: &mut Target) -> anyhow::Result<()> {
+    let Some(last) = numbers.iter().max() else { return Ok(()) };
+    let failed = target.writes_to_retry()?;
+
+    let mut writes = Writes::open(file)?;
+    while let Some(write) = writes.next()?.filter(|write| write.number <= *last) {
+        match (numbers.contains(&write.number), failed.binary_search(&write.number)) {
+            (false, _) => {}
+            (true, Ok(_)) => target.retry(&write)?,
+            (true, Err(_)) => {
+                writeln!(
+                    io::stdout(),
+                    "{write}\n  not retried: it has no failed commands that can be repeated"
+                )?;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn apply_rest(file: &Path, skip: &[u64], target: &mut Target) -> anyhow::Result<()> {

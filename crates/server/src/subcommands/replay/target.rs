@@ -1,6 +1,8 @@
 //! Applies batches of lost writes. Each batch is a transaction that also updates a key with the progress, so
 //! a replay resumes exactly.
 
+mod retry;
+
 use std::io::{self, Write as _};
 
 use anyhow::{Context, bail, ensure};
@@ -46,10 +48,18 @@ impl Connection for Link {
     }
 }
 
+/// A command that has failed.
+struct Failure<'a> {
+    write: &'a Write,
+    /// Its position in [`Write::lines`]. `None` if the whole write was refused.
+    position: Option<usize>,
+    why: String,
+}
+
 /// What has become of a transaction.
 enum Outcome<'a> {
     /// With the errors of its writes.
-    Executed(Vec<(&'a Write, String)>),
+    Executed(Vec<Failure<'a>>),
     /// A watched key has changed, or there was a failover.
     Aborted,
     Refused(String),
@@ -60,6 +70,9 @@ pub(super) struct Target {
     link: Link,
     pub(super) planner: Planner,
     key: String,
+    /// The hash of the failed commands that a later run can [repeat](retry). Its name has the digest of the
+    /// file, because another file may contain the lost writes of a replay.
+    failures_key: String,
     /// Ends the value of the key, and identifies the file.
     suffix: String,
     progress: Progress,
@@ -69,10 +82,16 @@ pub(super) struct Target {
     records_requests_late: bool,
 }
 
-/// Commands to send, each with the write that it belongs to.
-type Lines<'a> = Vec<(Option<&'a Write>, Line)>;
+/// The write that a command belongs to, and its position there. `None` for the replay's own commands.
+type Owner<'a> = Option<(&'a Write, usize)>;
+/// Commands to send.
+type Lines<'a> = Vec<(Owner<'a>, Line)>;
 
-fn own<'a>(words: &[&str]) -> (Option<&'a Write>, Line) {
+fn lines_of(write: &Write) -> impl Iterator<Item = (Owner<'_>, Line)> {
+    write.lines().enumerate().map(move |(position, line)| (Some((write, position)), line))
+}
+
+fn own<'a>(words: &[&str]) -> (Owner<'a>, Line) {
     (None, words.iter().map(|word| word.as_bytes().to_vec()).collect())
 }
 
@@ -108,6 +127,7 @@ impl Target {
             link,
             planner,
             key: format!("{prefix}{PROGRESS_KEY}"),
+            failures_key: format!("{prefix}failed:{digest}:{PROGRESS_KEY}"),
             suffix: format!(" of {total} writes, checksum {digest}"),
             progress: Progress::default(),
             record_span: (!span.is_empty()).then_some(record_span),
@@ -115,8 +135,9 @@ impl Target {
         };
         target.progress = target.watch_progress()?;
         if target.progress.done == 0 {
-            // The replay of another file may have left it.
-            target.delete_state()?;
+            // An earlier replay may have left them.
+            target
+                .delete([target.planner.state_keys(), vec![target.failures_key.clone().into()]].concat())?;
         }
         target.planner.resume(&mut target.link, target.progress.done)?;
         Ok(target)
@@ -163,7 +184,7 @@ impl Target {
                     last.number
                 ),
                 (Outcome::Refused(why), [write]) if is_final(&why) => {
-                    break (plan, vec![(write, why)], false);
+                    break (plan, vec![Failure { write, position: None, why }], false);
                 }
                 (Outcome::Refused(why), _) if is_final(&why) => {
                     let (first, second) = batch.split_at(batch.len() / 2);
@@ -182,10 +203,9 @@ impl Target {
             self.progress = next;
         }
         // A stamp is valid only within the transaction of its write, so `plan.after` is not made up for.
-        self.record(
-            Progress { reported: next.done, failed, ..next },
-            if is_recorded { Vec::new() } else { plan.before },
-        )
+        let mut commands = if is_recorded { Vec::new() } else { plan.before };
+        commands.extend(self.note_failures(&errors));
+        self.record(Progress { reported: next.done, failed, ..next }, commands)
     }
 
     /// Records that the writes of an earlier run were reported, `unknown` of them without a result.
@@ -196,8 +216,11 @@ impl Target {
 
     /// Deletes the planner's keys, if there are any.
     pub(super) fn delete_state(&mut self) -> anyhow::Result<()> {
-        let [exists, delete] =
-            ["EXISTS", "DEL"].map(|name| [vec![name.into()], self.planner.state_keys()].concat());
+        self.delete(self.planner.state_keys())
+    }
+
+    fn delete(&mut self, keys: Line) -> anyhow::Result<()> {
+        let [exists, delete] = ["EXISTS", "DEL"].map(|name| [vec![name.into()], keys.clone()].concat());
         if self.link.send(vec![exists])? == [Value::Int(0)] {
             Ok(())
         } else {
@@ -232,13 +255,13 @@ impl Target {
         let mut lines = vec![own(&["MULTI"]), set.clone()];
         let mut words = batch.iter().flat_map(|write| write.commands.iter().flatten());
         if words.any(|word| word.eq_ignore_ascii_case(b"SWAPDB")) {
-            // The key would stay in another database.
-            lines.push(own(&["DEL", &self.key]));
+            // The keys would stay in another database.
+            lines.push(own(&["DEL", &self.key, &self.failures_key]));
         }
         lines.extend(plan.before.iter().map(|line| (None, line.clone())));
 
         for (write, decision) in batch.iter().zip(&plan.decisions) {
-            lines.extend(write.lines().filter(|line| decision.sends(line)).map(|line| (Some(write), line)));
+            lines.extend(lines_of(write).filter(|(_, line)| decision.sends(line)));
         }
 
         lines.push(own(&["SELECT", "0"]));
@@ -255,7 +278,7 @@ impl Target {
         if let Some((owner, why)) =
             owners.iter().zip(&replies).find_map(|(owner, reply)| Some((*owner, reply.as_error()?)))
         {
-            return Err(refusal(owner, why));
+            return Err(refusal(owner.map(|(write, _)| write), why));
         }
 
         Ok(match last {
@@ -264,8 +287,10 @@ impl Target {
             _ => {
                 let results = last.as_array().unwrap_or_default().iter().rev();
                 let errors = owners.iter().rev().skip(1).zip(results);
-                let errors =
-                    errors.filter_map(|(owner, result)| Some(((*owner)?, result.as_error()?.to_owned())));
+                let errors = errors.filter_map(|(owner, result)| {
+                    let (write, position) = (*owner)?;
+                    Some(Failure { write, position: Some(position), why: result.as_error()?.to_owned() })
+                });
                 Outcome::Executed(Vec::from_iter(errors).into_iter().rev().collect())
             }
         })
@@ -310,7 +335,7 @@ impl Target {
 
 /// The commands of a write that [is sent as it is](is_sent_as_it_is).
 fn bare_lines(write: &Write) -> Lines<'_> {
-    let mut lines = Vec::from_iter(write.lines().map(|line| (Some(write), line)));
+    let mut lines = Vec::from_iter(lines_of(write));
     if write.is_once_transaction() {
         lines.insert(1, own(&["MULTI"]));
         lines.push(own(&["EXEC"]));
@@ -319,7 +344,7 @@ fn bare_lines(write: &Write) -> Lines<'_> {
 }
 
 /// Prints the writes that were withheld or have failed, and returns the number of the latter.
-fn report(batch: &[Write], plan: &Plan, errors: &[(&Write, String)]) -> io::Result<u64> {
+fn report(batch: &[Write], plan: &Plan, errors: &[Failure<'_>]) -> io::Result<u64> {
     let mut out = io::stdout();
     for (write, decision) in batch.iter().zip(&plan.decisions) {
         let Decision::Withhold(reasons) = decision else { continue };
@@ -331,12 +356,16 @@ fn report(batch: &[Write], plan: &Plan, errors: &[(&Write, String)]) -> io::Resu
     }
 
     let mut failed = 0;
-    for of_write in errors.chunk_by(|a, b| a.0.number == b.0.number) {
+    for of_write in by_write(errors) {
         failed += 1;
-        writeln!(out, "{}", of_write[0].0)?;
-        of_write.iter().try_for_each(|(_, why)| writeln!(out, "  failed: {why}"))?;
+        writeln!(out, "{}", of_write[0].write)?;
+        of_write.iter().try_for_each(|failure| writeln!(out, "  failed: {}", failure.why))?;
     }
     Ok(failed)
+}
+
+fn by_write<'a, 'w>(failures: &'a [Failure<'w>]) -> impl Iterator<Item = &'a [Failure<'w>]> {
+    failures.chunk_by(|a, b| a.write.number == b.write.number)
 }
 
 /// Advises `--skip` only if the write itself may be the cause.
