@@ -89,6 +89,23 @@ def test_a_shard_whose_files_end_early_is_reported(make_cluster, tmp_path, has_t
         assert text.startswith("partial:") and "shard 0 is restored without its entry" in text, text
 
 
+def test_an_idle_shard_is_not_reported(make_cluster, tmp_path):
+    place = tmp_path / "backups"
+    (node,) = saving(make_cluster(TWO_LOGS), place)
+    wait_for_two_logs(node)
+    node.call("SET", SECOND, 1)
+    moment = now()
+    node.call("SET", FIRST, 1)
+
+    def knows_that_it_was_idle():
+        text = run("restore", place, "--time", moment)[1]
+        return text.startswith("whole: 1 keys") and "has no entry" not in text
+
+    eventually(knows_that_it_was_idle, "the head file has a later time", timeout=60)
+    node.kill()
+    assert "the log of shard 1 has no entry that is later than" in run("restore", place, "--time", now())[1]
+
+
 def test_the_first_node_of_a_restored_spread_cluster_has_no_memory_limit(make_cluster, tmp_path):
     node = make_cluster().add(join=False)
     node.wait_answers()

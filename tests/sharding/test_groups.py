@@ -5,10 +5,11 @@ import json
 import shutil
 import subprocess
 import threading
+import time
 
 import pytest
 import redis
-from support.backups import run, ship, warnings
+from support.backups import now, run, ship, warnings
 from support.cluster import eventually
 from support.command_line import quorate
 from support.endpoints import http
@@ -267,6 +268,48 @@ def test_a_new_node_is_no_copy_of_a_lost_group_and_backups_continue(six, tmp_pat
     ship(*six.running)
     chain = node.call("QUORATE", "BACKUP", "CLUSTER").decode()
     assert f"{len(kept) + 20} keys" in quorate("restore", tmp_path / "backups", "--cluster", chain, "--verify")
+
+
+@pytest.mark.extended
+def test_a_new_shipper_needs_one_replica_of_a_log_without_a_majority(six, tmp_path):
+    log, lost, others = losable(six)
+    (survivor,) = (node for node in others if node.number in groups(others[0])[log])
+    node = next(node for node in others if node is not survivor)
+    kept = keys_outside(node, log)[0]
+    key = next(key for key in KEYS if key.encode() not in keys_outside(node, log))
+    place = tmp_path / "backups"
+    place.mkdir()
+    node.call("CONFIG", "SET", "backup-to", place)
+    ship(*six.nodes)
+
+    # The shipper ends, because the location is a file.
+    place.rename(tmp_path / "away")
+    place.touch()
+    node.call("SET", key, "unshipped")
+    eventually(lambda: any("nothing is saved" in warnings(each) for each in six.nodes), "the location fails", timeout=60)
+    # After a restart from a later snapshot, the replica has the last shipped entry, but not its digest.
+    survivor.call("SAVE")
+    survivor.terminate()
+    survivor.restart()
+    six.wait_caught_up()
+    for each in lost:
+        each.kill()
+    place.unlink()
+    (tmp_path / "away").rename(place)
+
+    # A restore cannot tell a delay of a few seconds from the last upload.
+    time.sleep(6)
+    moment = now()
+
+    def reports_the_silent_log():
+        node.ask("SET", kept, "later")
+        text = run("restore", place, "--time", moment)[1]
+        return text.startswith("partial") and "shipped only up to" in text
+
+    eventually(reports_the_silent_log, "the other logs are shipped", timeout=120)
+    # The same holds when all logs end before the target.
+    for target in ([], ["--time", now()]):
+        eventually(lambda target=target: "shipped only up to" in run("restore", place, *target)[1], "it is partial", timeout=60)
 
 
 @pytest.mark.extended

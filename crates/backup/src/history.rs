@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_inject::inject;
 use quorate_replica::backup::log_archive::{self, Name};
-use quorate_replica::backup::position::{BatchId, OwnPosition, PositionId};
+use quorate_replica::backup::position::{OwnPosition, PositionId};
 
 use crate::chain::{BaseBackup, is_log};
 use crate::compression::unpack;
@@ -37,19 +37,32 @@ pub(crate) async fn identify(source: &mut impl Source, at: &Name) -> anyhow::Res
     }
 
     let digest = source.position(at.shard, at.last).await?.digest();
-    let entries = log_from(source, at.shard, at.last, at.term).await?.unwrap_or_default();
+    // The entry before a batch has the same term, because each term begins with a blank entry.
+    let entries = source.log(at.shard, at.last - 1, at.term).await?.unwrap_or_default();
     Ok(PositionId { digest, batch: log_archive::last_batch(&entries, at.last)? })
 }
 
-/// The node's entries from a batch on. The entry before a batch has the same term, because each term begins
-/// with a blank entry.
-async fn log_from(
-    source: &mut impl Source,
-    shard: usize,
-    index: u64,
-    term: u64,
-) -> anyhow::Result<Option<Vec<u8>>> {
-    source.log(shard, index.saturating_sub(1), term).await
+/// The log with which a position is compared.
+#[derive(Clone, Copy)]
+enum Evidence {
+    OwnLog,
+    /// For a node that has not reached the position, as in a log without a majority.
+    OtherReplicas,
+}
+
+impl Evidence {
+    async fn entries_after(
+        self,
+        source: &mut impl Source,
+        shard: usize,
+        index: u64,
+        term: u64,
+    ) -> anyhow::Result<Option<Vec<u8>>> {
+        match self {
+            Self::OwnLog => source.log(shard, index, term).await,
+            Self::OtherReplicas => Ok(source.committed_log(shard, index, term).await),
+        }
+    }
 }
 
 /// Compares a position with the node's log.
@@ -61,7 +74,9 @@ pub(crate) async fn compare(source: &mut impl Source, at: Position) -> anyhow::R
     }
 
     let digest = match source.position(at.shard, at.index).await? {
-        OwnPosition::Lagging => return Ok(Relation::Pending),
+        OwnPosition::Lagging => {
+            return Ok(compare_log(source, at, Evidence::OtherReplicas).await?.unwrap_or(Relation::Pending));
+        }
         OwnPosition::BeyondEnd => return Ok(Relation::Foreign),
         OwnPosition::Applied { term: Some(term), .. } if term != at.term => return Ok(Relation::Foreign),
         OwnPosition::Applied { digest, .. } => digest,
@@ -74,19 +89,20 @@ pub(crate) async fn compare(source: &mut impl Source, at: Position) -> anyhow::R
     };
 
     // Unless the digest has confirmed the position, the log decides, as long as the node has the batch.
-    let Some(batch) = at.id.batch else { return Ok(by_digest) };
-    Ok(compare_log(source, at, batch).await?.unwrap_or(by_digest))
+    Ok(compare_log(source, at, Evidence::OwnLog).await?.unwrap_or(by_digest))
 }
 
-/// Checks that the node's log has `batch`, and no later one up to the position. `None` if it has purged these
-/// entries.
+/// Checks that a log has the batch of the position, and no later one up to it. `None` if the position records
+/// no batch, or the log lacks these entries.
 async fn compare_log(
     source: &mut impl Source,
     at: Position,
-    batch: BatchId,
+    evidence: Evidence,
 ) -> anyhow::Result<Option<Relation>> {
-    let mut chunk = log_from(source, at.shard, batch.index, batch.term).await?;
-    // The last batch that the node's log has up to the position.
+    let Some(batch) = at.id.batch else { return Ok(None) };
+    let mut chunk =
+        evidence.entries_after(source, at.shard, batch.index.saturating_sub(1), batch.term).await?;
+    // The last batch that the log has up to the position.
     let mut own = None;
     while let Some(entries) = chunk {
         let Some(last) = log_archive::verify_chunk(&entries)? else { return Ok(Some(Relation::Pending)) };
@@ -97,7 +113,7 @@ async fn compare_log(
         if last.index >= at.index {
             return Ok(Some(Relation::Own));
         }
-        chunk = source.log(at.shard, last.index, last.term).await?;
+        chunk = evidence.entries_after(source, at.shard, last.index, last.term).await?;
     }
     Ok(None)
 }
@@ -160,7 +176,16 @@ impl ChainEnds {
 
         let unidentified = base.positions.iter().map(|name| Position::at(name, PositionId::default()));
         for position in recorded.unwrap_or_else(|| unidentified.collect()) {
-            let relation = compare(source, position).await?;
+            let is_later_and_own = |(_, end): &(Name, End)| {
+                end.relation == Relation::Own && end.position.index >= position.index
+            };
+            let relation = match compare(source, position).await? {
+                // The replicas of a log without a majority may have purged that entry long ago.
+                Relation::Pending if ends.logs.get(&position.shard).is_some_and(is_later_and_own) => {
+                    Relation::Unknown
+                }
+                relation => relation,
+            };
             ends.base.insert(position.shard, End { position, relation });
         }
         Ok(ends)

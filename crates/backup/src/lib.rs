@@ -118,7 +118,7 @@ fn back_up_once(command: &cli::Backup, saver: &Saver, login: &Login, addr: &str)
     let (positions, bytes) = block_on(save_base(saver, source.snapshot(), previous, login, addr))?;
     let name = &positions[0];
     if let Store::Bucket(_) = saver.store {
-        write_head(&saver.store, &[name], None)?;
+        write_head(&saver.store, &[name], None, None)?;
     }
 
     let what = match positions.len() {

@@ -5,7 +5,8 @@
 //!
 //! - The *head* file names the newest base backup and the newest log file of each shard, one per line. It
 //!   distinguishes an incomplete listing, or a location that has lost its newest files, from a cluster that
-//!   has stopped writing. Its last line may be the [`Sizes`].
+//!   has stopped writing. The [`Sizes`] may follow. With several logs, the line `complete MS` may end it: the
+//!   files have every write from before that time, so a log that ends earlier was idle.
 //! - An empty [`KeyMarker`] file records the public keys that a base backup is encrypted for, which the age
 //!   format does not reveal.
 //! - An empty *start* file names the base backup before which the log has expired. It distinguishes that from
@@ -22,6 +23,7 @@ use quorate_replica::backup::log_archive::{Name, Packing};
 use crate::store::Store;
 
 const HEAD: &str = ".head";
+const COMPLETE: &str = "complete ";
 const START: &str = ".start";
 const SET_BACK: &str = ".setback";
 const HEAD_BYTES_MAX: u64 = 1 << 20;
@@ -87,6 +89,8 @@ pub(crate) struct Listing {
     pub(crate) sizes: Vec<Sizes>,
     /// The files that the head files name.
     pub(crate) heads: Vec<Name>,
+    /// The time up to which the log files are complete, by cluster ID.
+    pub(crate) complete_ms: BTreeMap<String, u64>,
 }
 
 impl Listing {
@@ -96,14 +100,14 @@ impl Listing {
         for _ in 0..LIST_ATTEMPTS {
             let files = store.files()?;
             let listing = Self::from_files(&files, cluster);
-            let Heads { newest: heads, sizes } = listing.read_heads(store, &files, cluster)?;
+            let Heads { newest: heads, sizes, complete_ms } = listing.read_heads(store, &files, cluster)?;
             let mut missing = heads.clone();
             missing.retain(|name| !listing.has_or_supersedes(name));
 
             // A file counts as lost only if a direct read does not find it either.
             match first_existing(store, &missing)? {
                 Some(name) => unlisted = name,
-                None => return Ok(Self { missing, sizes, heads, ..listing }),
+                None => return Ok(Self { missing, sizes, heads, complete_ms, ..listing }),
             }
         }
         bail!(
@@ -148,6 +152,8 @@ impl Listing {
             let head = String::from_utf8_lossy(&head);
             heads.newest.extend(head.lines().filter_map(Name::parse));
             heads.sizes.extend(head.lines().filter_map(Sizes::parse));
+            let complete_ms = head.lines().find_map(|line| line.strip_prefix(COMPLETE)?.parse().ok());
+            heads.complete_ms.extend(complete_ms.map(|ms| (cluster.to_owned(), ms)));
         }
         Ok(heads)
     }
@@ -191,6 +197,7 @@ impl Listing {
 struct Heads {
     newest: Vec<Name>,
     sizes: Vec<Sizes>,
+    complete_ms: BTreeMap<String, u64>,
 }
 
 /// Reads each of these files, and returns the first one that exists.
@@ -234,10 +241,16 @@ pub(crate) fn read_head(store: &Store, cluster: &str) -> anyhow::Result<Vec<Name
 
 /// Replaces the head file. A permission error is ignored: the credentials may forbid overwriting, and a stale
 /// head only detects fewer losses.
-pub(crate) fn write_head(store: &Store, newest: &[&Name], sizes: Option<Sizes>) -> anyhow::Result<()> {
+pub(crate) fn write_head(
+    store: &Store,
+    newest: &[&Name],
+    sizes: Option<Sizes>,
+    complete_ms: Option<u64>,
+) -> anyhow::Result<()> {
     let Some(first) = newest.first() else { return Ok(()) };
     let sizes = sizes.map(|Sizes { base, bytes, log_bytes }| format!("sizes {base} {bytes} {log_bytes}"));
-    let lines: Vec<String> = newest.iter().map(ToString::to_string).chain(sizes).collect();
+    let complete = complete_ms.map(|ms| format!("{COMPLETE}{ms}"));
+    let lines: Vec<String> = newest.iter().map(ToString::to_string).chain(sizes).chain(complete).collect();
 
     let is_denied = |error: &anyhow::Error| {
         error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)

@@ -75,7 +75,7 @@ fn open_archive(
     options: &ReadOptions,
 ) -> anyhow::Result<RecoverySource> {
     let store = Store::open(place, options.credentials)?;
-    let Listing { files, missing, log_starts, mut heads, mut set_backs, .. } =
+    let Listing { files, missing, log_starts, mut heads, mut set_backs, complete_ms, .. } =
         Listing::read(&store, one.as_ref().map(|one| &*one.cluster))?;
 
     // The missing files count too, so that a restore fails instead of silently ending before them.
@@ -87,8 +87,10 @@ fn open_archive(
 
     let log_start = log_starts.into_iter().filter(|start| start.cluster == names[0].cluster).max();
     heads.retain(|name| name.cluster == names[0].cluster);
-    set_backs.retain(|name| name.cluster == one.as_ref().unwrap_or(&names[0]).cluster);
+    let cluster = &one.as_ref().unwrap_or(&names[0]).cluster;
+    set_backs.retain(|name| name.cluster == *cluster);
     let found = BackupFiles {
+        complete_ms: complete_ms.get(cluster).copied(),
         set_backs,
         heads,
         store,
@@ -189,6 +191,7 @@ struct BackupFiles {
     missing: Vec<Name>,
     /// The files that the head file names.
     heads: Vec<Name>,
+    complete_ms: Option<u64>,
     set_backs: Vec<Name>,
     log_start: Option<Name>,
     keys: Vec<PathBuf>,
@@ -244,6 +247,14 @@ impl ArchiveStore for BackupFiles {
 
     fn set_backs(&self) -> &[Name] {
         &self.set_backs
+    }
+
+    fn complete_ms(&self) -> Option<u64> {
+        self.complete_ms
+    }
+
+    fn last_upload_ms(&self) -> Option<u64> {
+        stamp_ms(self.heads.iter().map(|name| &name.time).max()?)
     }
 
     fn has_unfinished_upload(&self) -> bool {

@@ -2,8 +2,8 @@
 //!
 //! The shipping node can fail before it has written all entries, and its successor then needs them. It may
 //! also lag, and read a shard from other nodes. So it announces how far the log is shipped, and every node
-//! retains the rest. Every node also retains the entries of the last minute, because it may have heard
-//! nothing yet, and cluster versions below 9 have no announcements.
+//! retains the rest. A node that has heard nothing yet retains all that it has. Every node also retains the
+//! entries of the last minute, because cluster versions below 9 have no announcements.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -28,9 +28,9 @@ struct Announcement {
 }
 
 impl Announcer {
-    /// Returns the last shipped entry of each shard. `own` is `Some` on the shipping node, which then
-    /// announces the result. Its list is empty until it has read the location, and it then repeats what its
-    /// predecessor has announced.
+    /// Returns the last entry of each shard that is known to be shipped. `own` is `Some` on the shipping
+    /// node, which then announces its list. That is empty until it has read the location, and it then repeats
+    /// what its predecessor has announced.
     pub(crate) fn shipped(&mut self, replicas: &[Replica], own: Option<&[Option<u64>]>) -> Vec<Option<u64>> {
         let first = replicas[0].consensus();
         if !first.shares_unshipped_log() {
@@ -52,7 +52,9 @@ impl Announcer {
             first.announce_shipped(&shipped);
             self.last = Some(Announcement { shipped: shipped.clone(), at: Instant::now() });
         }
-        shipped
+
+        // If all nodes restart while the location fails, they hear nothing until it works again.
+        shipped.into_iter().map(|index| index.or(Some(0))).collect()
     }
 }
 

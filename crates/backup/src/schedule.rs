@@ -240,10 +240,8 @@ impl Schedule {
             let replicas = node.replicas();
             let applied =
                 replicas.iter().map(|replica| replica.with_keyspace(|keyspace| keyspace.index())).collect();
-            if !is_enabled {
-                for replica in replicas.iter() {
-                    replica.consensus().set_shipped(None);
-                }
+            for replica in replicas.iter() {
+                replica.consensus().set_backups_enabled(is_enabled);
             }
 
             // Every node retains the log that is not shipped, because it may have to succeed the shipping

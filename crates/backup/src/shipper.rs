@@ -141,6 +141,12 @@ struct Shipper<'scope, 'env> {
     head_written: Option<Instant>,
     /// There are files that the head file does not cover yet.
     is_head_stale: bool,
+    /// [`Source::tracks_idle_logs`]. Otherwise the head file gets no complete time.
+    tracks_idle_logs: bool,
+    /// With several logs: the files have every write from before this time.
+    shipped_ms: Option<u64>,
+    /// When a log file was last written, until [`Self::shipped_ms`] has passed that time.
+    upload_ms: Option<u64>,
     /// The files that the head file named when it was last compared with the cluster's history.
     compared_head: Vec<Name>,
 }
@@ -177,6 +183,9 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             log_written: None,
             head_written: None,
             is_head_stale: false,
+            tracks_idle_logs: false,
+            shipped_ms: None,
+            upload_ms: None,
             compared_head: Vec::new(),
         }
     }

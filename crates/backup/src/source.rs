@@ -58,6 +58,10 @@ pub(crate) trait Source {
     fn caught_up_ms(&mut self, _shard: usize) -> u64 {
         0
     }
+    /// Whether [`Self::caught_up_ms`] advances.
+    fn tracks_idle_logs(&self) -> bool {
+        false
+    }
     /// Whether a log has stopped answering the node, as one without a majority does.
     fn is_silent(&self, _shard: usize) -> bool {
         false
@@ -74,6 +78,11 @@ pub(crate) trait Source {
     /// Returns the next entries after `index` of `term`, possibly none. `None` if the node's log does not
     /// continue from there.
     async fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>>;
+    /// Like [`Self::log`], from the other replicas, which need no leader for it. They may not have applied
+    /// these entries, so the result serves only for comparisons.
+    async fn committed_log(&mut self, _shard: usize, _index: u64, _term: u64) -> Option<Vec<u8>> {
+        None
+    }
 }
 
 /// A snapshot of all shards. It stays on the node's disk until this handle is dropped.

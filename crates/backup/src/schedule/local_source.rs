@@ -35,6 +35,7 @@ pub(super) enum Request {
     Position { shard: usize, index: u64, reply: ReplySender<OwnPosition> },
     Shards(ReplySender<usize>),
     Log { shard: usize, index: u64, term: u64, reply: ReplySender<Option<Vec<u8>>> },
+    CommittedLog { shard: usize, index: u64, term: u64, reply: ReplySender<Option<Vec<u8>>> },
 }
 
 /// A request from the thread that uploads a base backup. The snapshot is kept until the channel closes.
@@ -62,6 +63,13 @@ pub(super) async fn serve_requests(node: Rc<Node>, mut incoming: mpsc::Unbounded
             Request::Log { shard, index, term, reply } => {
                 let entries = within_timeout(node.backup_log_after(shard, index, term)).await;
                 let _ = reply.send(entries.context("the log cannot be read"));
+            }
+            Request::CommittedLog { shard, index, term, reply } => {
+                let entries = match node.cluster().groups().get(shard) {
+                    Some(group) => within_timeout(group.log_from_other_member(index, term)).await,
+                    None => Ok(None),
+                };
+                let _ = reply.send(entries);
             }
         }
     }
@@ -142,6 +150,10 @@ impl Source for LocalSource {
         age.map_or(0, |age| now_ms.saturating_sub(age.as_millis() as u64 + 1))
     }
 
+    fn tracks_idle_logs(&self) -> bool {
+        true
+    }
+
     fn is_silent(&self, shard: usize) -> bool {
         self.cluster.groups().get(shard).is_some_and(|log| log.is_silent(SILENCE_MIN))
     }
@@ -160,6 +172,10 @@ impl Source for LocalSource {
 
     async fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
         request(&self.requests, |reply| Request::Log { shard, index, term, reply }).await
+    }
+
+    async fn committed_log(&mut self, shard: usize, index: u64, term: u64) -> Option<Vec<u8>> {
+        request(&self.requests, |reply| Request::CommittedLog { shard, index, term, reply }).await.ok()?
     }
 }
 

@@ -145,6 +145,7 @@ impl Shipper<'_, '_> {
             self.sizes.insert(name.clone(), bytes);
             *end = name;
             self.log_written = Some(Instant::now());
+            self.upload_ms = Some(self.saver.clock.now_ms());
             self.is_head_stale = true;
             if !self.needs_base {
                 self.saver.progress.update(|stats| stats.saved_at = Some(Instant::now()));
@@ -159,7 +160,18 @@ impl Shipper<'_, '_> {
         if let Some(complete_ms) = self.log_complete_ms() {
             self.report_complete(complete_ms);
         }
+        self.note_shipped_time();
         Ok(())
+    }
+
+    /// Takes the complete time for the head file. The logs are fetched one by one, so that time may precede
+    /// entries of the last upload. The head file is written once more when it has passed them.
+    fn note_shipped_time(&mut self) {
+        // A log that has never answered this shipper leaves the time of its predecessor.
+        let shipped_ms =
+            self.log_complete_ms().filter(|ms| *ms > 0 && self.cursors.len() > 1 && self.tracks_idle_logs);
+        self.shipped_ms = shipped_ms.or(self.shipped_ms);
+        self.is_head_stale |= self.upload_ms.take_if(|ms| shipped_ms >= Some(*ms)).is_some();
     }
 
     /// Writes a set-back marker for each shard whose last log file is dated after the present.
@@ -187,7 +199,12 @@ impl Shipper<'_, '_> {
         let logs = self.cursors.iter().filter_map(|cursor| cursor.end.as_ref()).filter(|end| is_log(end));
         let newest: Vec<&Name> = self.base.iter().map(BaseBackup::name).chain(logs).collect();
         let sizes = self.base.as_ref().map(|base| base.sizes(&self.sizes));
-        write_head(self.saver.writable()?, &newest, sizes)?;
+        write_head(
+            self.saver.writable()?,
+            &newest,
+            sizes,
+            self.shipped_ms.filter(|_| self.tracks_idle_logs),
+        )?;
         self.head_written = Some(Instant::now());
         Ok(())
     }

@@ -42,6 +42,8 @@ impl Shipper<'_, '_> {
         let shards = listing.files.last_key_value().map_or(1, |(name, _)| name.shard + 1);
         self.cursors.resize_with(shards.max(source.shards().await?), ShardCursor::default);
         self.compared_head.clone_from(&listing.heads);
+        self.tracks_idle_logs = source.tracks_idle_logs();
+        self.shipped_ms = listing.complete_ms.get(&self.cluster).copied();
         self.check_listing(listing, &[]);
         if ends.base.is_empty() {
             // The cursors wait for the positions of the first base backup.

@@ -170,7 +170,7 @@ fn nothing_is_added_to_a_chain_whose_head_file_has_another_history() {
         let is_added = Cell::new(false);
         let keep_running = || {
             if !is_added.replace(true) {
-                write_head(&saver.store, &[&add_base(&saver.store, digest)], None).unwrap();
+                write_head(&saver.store, &[&add_base(&saver.store, digest)], None, None).unwrap();
             }
             saver.progress.stats().backups == 0
         };

@@ -1,7 +1,7 @@
 //! Replica placement for `shard-placement spread`: the assignment of shards to nodes, and a pure function for
 //! its next change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_replica::{NodeId, Role};
 
@@ -34,6 +34,8 @@ pub(crate) struct PlacementInput {
     pub(crate) members: Vec<Candidate>,
     /// The current voters of shards 1, 2 and so on, or `None` for a shard without a leader.
     pub(crate) actual: Vec<Option<Vec<NodeId>>>,
+    /// The replicas without a vote, by shard and node. One that has moved may stay for the backups.
+    pub(crate) learners: BTreeSet<(u32, NodeId)>,
     /// `replication-factor`.
     pub(crate) replication_factor: usize,
     /// A member that is being removed.
@@ -142,7 +144,9 @@ impl ReplicaPlacement {
         }
         let has_room = |id: NodeId| {
             let would_host = |shard: u32| {
-                shard as usize == at + 1 || self.of(shard).is_none_or(|voters| voters.contains(&id))
+                shard as usize == at + 1
+                    || self.of(shard).is_none_or(|voters| voters.contains(&id))
+                    || input.learners.contains(&(shard, id))
             };
             *most == 0
                 || (0..)
@@ -308,6 +312,7 @@ mod tests {
                     actual,
                     replication_factor: 3,
                     leaving,
+                    learners: BTreeSet::new(),
                     sizes: ShardSizes::default(),
                 },
             ) {
@@ -354,6 +359,7 @@ mod tests {
             actual: vec![Some(vec![1, 2, 3])],
             replication_factor: 3,
             leaving,
+            learners: BTreeSet::new(),
             sizes: ShardSizes::default(),
         };
         let planned = |voters: &[NodeId], leaving| {
@@ -378,12 +384,29 @@ mod tests {
                 actual,
                 replication_factor: 3,
                 leaving: None,
+                learners: BTreeSet::new(),
                 sizes: ShardSizes::default(),
             };
             placement = placement.next(&prefs, &input).map_or(placement, |(next, _)| next);
         }
         assert_eq!(placement.0.split_off(4), vec![vec![4, 5, 6]; 4]);
         assert_eq!(loads(&placement), [2; 6]);
+    }
+
+    #[test]
+    fn a_replica_that_stays_for_the_backups_takes_room() {
+        let placement = ReplicaPlacement(vec![vec![1, 2, 3]; 2]);
+        let mut input = PlacementInput {
+            sizes: ShardSizes { shards: vec![10; 3], node_capacity: 25 },
+            members: members("Av Av Av A"),
+            actual: vec![Some(vec![1, 2, 3]); 2],
+            replication_factor: 3,
+            leaving: None,
+            learners: BTreeSet::new(),
+        };
+        assert!(placement.step(0, &prefs(&[3]), &input).is_some());
+        input.learners.insert((2, 4));
+        assert_eq!(placement.step(0, &prefs(&[3]), &input), None);
     }
 
     #[test]
@@ -394,6 +417,7 @@ mod tests {
             actual: vec![Some(vec![1, 2, 3]); 12],
             replication_factor: 3,
             leaving: None,
+            learners: BTreeSet::new(),
         };
         let last = |from, nodes, most| {
             std::iter::successors(Some(from), |placement: &ReplicaPlacement| {

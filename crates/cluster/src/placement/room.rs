@@ -94,6 +94,7 @@ impl Forecast {
         let mut input = PlacementInput {
             members: self.members_after(change, has_limits),
             replication_factor: change.replication_factor,
+            learners: [].into(),
             sizes: ShardSizes {
                 shards: change.sizes[0].clone(),
                 node_capacity: if has_limits { change.maxmemory } else { 0 },
@@ -168,6 +169,7 @@ mod tests {
             actual: Vec::new(),
             replication_factor: 3,
             leaving: None,
+            learners: [].into(),
             sizes: ShardSizes::default(),
         };
         Forecast {

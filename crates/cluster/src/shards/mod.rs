@@ -209,6 +209,7 @@ impl Cluster {
             };
             let dir = identity.dir().join("shards").join(id.to_string()).join("snapshots");
             let (consensus, feed) = first.start_shard(id, dir, founders, self.handler()).await?;
+            consensus.set_backups_enabled(first.are_backups_enabled());
             self.shards().open.lock().expect("not poisoned").push(consensus.clone());
             tokio::spawn(maintain_shard(self.clone(), consensus.clone()).instrument(consensus.span()));
             tokio::spawn(follow_version(self.clone(), consensus.clone()).instrument(consensus.span()));
@@ -313,17 +314,18 @@ async fn change_membership(cluster: &Cluster, shard: &Consensus) -> Option<Resul
         for new in voters.iter().filter(|id| !view.voters.contains(id)) {
             cluster.has_replica(shard, *new).await?.then_some(())?;
         }
-        // The repair of a shard never waits.
-        if view.voters.iter().all(|id| is_there(&id)) && shard.move_waits_for_backups(&voters).await {
-            return None;
-        }
         return Some(shard.set_voters(voters).await);
     }
-    let gone = view.members.keys().find(|id| !wanted.members.contains_key(id))?;
-    // Replies are recorded for it only since it lost its vote, so it must have applied all earlier entries
-    // itself.
-    if cluster.has_replica(shard, *gone).await == Some(false) {
-        return None;
+    for gone in view.members.keys().filter(|id| !wanted.members.contains_key(id)) {
+        // Replies are recorded for it only since it lost its vote, so it must have applied all earlier
+        // entries itself.
+        if cluster.has_replica(shard, *gone).await == Some(false) {
+            return None;
+        }
+        let may_stay = first.view().members.contains_key(gone) && !view.is_witness(*gone);
+        if !(may_stay && shard.is_needed_for_backups(*gone).await) {
+            return Some(shard.remove_learner(*gone).await);
+        }
     }
-    Some(shard.remove_learner(*gone).await)
+    None
 }

@@ -19,6 +19,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const COPIED_FROM_FULL_DISK: &str = "is to be copied from nodes whose disks are full. That waits until its \
      leader has room for a snapshot: see the runbook \"Disk full\"";
+const KEPT_FOR_BACKUPS: &str = "has not dropped its copy yet. It keeps that while only this node has log \
+     that the backups lack: repair the backup location, or clear backup-to";
 
 /// The nodes known to have the correct replica state for a shard.
 #[derive(Default)]
@@ -37,6 +39,12 @@ impl Drop for Leaving<'_> {
     fn drop(&mut self) {
         self.0.leaving.lock().expect("not poisoned").take();
     }
+}
+
+/// The members of a shard that have no vote, each with the number of the shard.
+fn learners_of((number, view): &(u32, RaftView)) -> impl Iterator<Item = (u32, NodeId)> {
+    let learners = view.members.keys().filter(|id| view.leader.is_some() && !view.voters.contains(id));
+    learners.map(|id| (*number, *id))
 }
 
 impl Inner {
@@ -92,6 +100,7 @@ impl Inner {
         PlacementInput {
             members: self.candidates(&self.consensus().view()),
             actual: actual.collect(),
+            learners: self.placed().iter().flat_map(learners_of).collect(),
             sizes: self.sizes.lock().expect("not poisoned").clone(),
             replication_factor: self.replication_factor(),
             leaving: *self.leaving.lock().expect("not poisoned"),
@@ -174,7 +183,7 @@ impl Cluster {
     }
 
     /// Why a drained member cannot stop yet: it has a replica that another node could take over, or that a
-    /// quorum needs.
+    /// quorum or the backups need.
     #[must_use]
     pub fn drain_blocker(&self, id: NodeId) -> Option<String> {
         let (prefs, input, liveness) = (self.inner.prefs(), self.inner.placement_input(), self.liveness());
@@ -183,7 +192,12 @@ impl Cluster {
         placement.0.iter().zip(&input.actual).enumerate().find_map(|(at, (planned, actual))| {
             let why = match actual {
                 None => "has no leader",
-                Some(actual) if !planned.contains(&id) && !actual.contains(&id) => return None,
+                Some(actual) if !planned.contains(&id) && !actual.contains(&id) => {
+                    // A reader stays a member of every shard.
+                    let is_data_node = input.members.iter().any(|it| it.id == id && it.role == Role::Data);
+                    (is_data_node && input.learners.contains(&(at as u32 + 1, id)))
+                        .then_some(KEPT_FOR_BACKUPS)?
+                }
                 Some(actual) if planned != actual || placement.step(at, &prefs, &input).is_some() => {
                     if liveness.with_voters(actual).is_out_of_space() {
                         COPIED_FROM_FULL_DISK

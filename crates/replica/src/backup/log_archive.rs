@@ -257,6 +257,14 @@ pub trait ArchiveStore {
     fn set_backs(&self) -> &[Name] {
         &[]
     }
+    /// The time before which the files have every write of every shard, if that is recorded.
+    fn complete_ms(&self) -> Option<u64> {
+        None
+    }
+    /// When the newest file that the head file names was written.
+    fn last_upload_ms(&self) -> Option<u64> {
+        None
+    }
     /// Whether there are log files that are newer than the head file, which is written after those of all
     /// shards.
     fn has_unfinished_upload(&self) -> bool {
@@ -408,6 +416,21 @@ impl Archive {
     /// Whether the newest log files of some shards may be missing, because their upload has not finished.
     pub(crate) fn has_unfinished_upload(&self) -> bool {
         self.files.has_unfinished_upload()
+    }
+
+    /// [`ArchiveStore::complete_ms`], unless it may stem from a wrong clock.
+    pub(crate) fn complete_ms(&self) -> Option<u64> {
+        self.files.complete_ms().filter(|_| self.files.set_backs().is_empty())
+    }
+
+    /// [`ArchiveStore::last_upload_ms`].
+    pub(crate) fn last_upload_ms(&self) -> Option<u64> {
+        self.files.last_upload_ms()
+    }
+
+    /// Whether the files of a shard reach beyond an entry.
+    pub(crate) fn continues_after(&self, shard: usize, index: u64) -> bool {
+        self.logs_of(shard).last().is_some_and(|name| name.last > index)
     }
 
     /// The earliest time to which the clock is known to have gone back after an entry was shipped.

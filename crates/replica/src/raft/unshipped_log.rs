@@ -3,12 +3,13 @@
 //! - The shipping node announces how far the log is shipped, so that every replica retains the rest.
 //! - A replica that has started from a snapshot lacks the entries before it, and fetches them from another
 //!   member.
-//! - The last voter that has these entries keeps its vote until they are shipped, for a limited time.
+//! - The last replica that has these entries stays until they are shipped. It needs no vote for that.
 //! - A node that cannot ship announces that, so that another one takes over.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -33,9 +34,6 @@ const SINCE_LEVEL: u16 = 9;
 /// limit is generous.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// A move waits at most this long for the shipping node. A location that fails must not stop the placement,
-/// which also repairs shards.
-const MOVE_DELAY_MAX: Duration = Duration::from_secs(60);
 /// A [`ShipperReport`] that is not repeated expires after this time.
 const REPORT_LIFETIME: Duration = Duration::from_secs(10);
 
@@ -44,8 +42,8 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(10);
 pub(crate) struct Shipping {
     /// The last entry that is in the backup location.
     shipped: Mutex<Option<u64>>,
-    /// On the leader: the index of the membership whose change waits, and since when.
-    delayed_move: Mutex<Option<(u64, Instant)>>,
+    /// Whether `backup-to` is set, or the node cannot tell yet.
+    is_enabled: AtomicBool,
     /// In shard 0: the last report of each node, and when it arrived.
     reports: Mutex<BTreeMap<NodeId, (Instant, ShipperReport)>>,
 }
@@ -53,6 +51,17 @@ pub(crate) struct Shipping {
 impl Shipping {
     fn set_shipped(&self, index: Option<u64>) {
         *self.shipped.lock().expect("not poisoned") = index;
+    }
+
+    /// What a replica has of the log at `index`, without its entries and digests.
+    fn report(&self, log: &Log, shard: ShardId, index: u64) -> PositionReport {
+        let purged = log.state(shard).purged.map_or(0, |(purged, _)| purged);
+        PositionReport {
+            continues: term_at(log, shard, index).is_some(),
+            shipped: *self.shipped.lock().expect("not poisoned"),
+            retained_after: self.is_enabled.load(Ordering::Relaxed).then_some(purged),
+            ..PositionReport::default()
+        }
     }
 
     pub(super) fn note_report(&self, id: NodeId, report: ShipperReport) {
@@ -82,6 +91,20 @@ impl Consensus {
     /// Sets what [`Self::shipped`] returns.
     pub fn set_shipped(&self, index: Option<u64>) {
         self.shipping.set_shipped(index);
+    }
+
+    /// What was last passed to [`Self::set_backups_enabled`].
+    #[must_use]
+    pub fn are_backups_enabled(&self) -> bool {
+        self.shipping.is_enabled.load(Ordering::Relaxed)
+    }
+
+    /// Notes whether `backup-to` is set. Without it, no entry counts as shipped.
+    pub fn set_backups_enabled(&self, is_enabled: bool) {
+        self.shipping.is_enabled.store(is_enabled, Ordering::Relaxed);
+        if !is_enabled {
+            self.set_shipped(None);
+        }
     }
 
     /// Tells all other members the last shipped entry of each shard, without waiting. `self` is shard 0.
@@ -118,6 +141,13 @@ impl Consensus {
         self.view().members.into_keys().filter(|id| *id != self.identity.node_id()).collect()
     }
 
+    /// The other nodes that may have a replica. Without a leader, a non-hosting node may know only members
+    /// that have long since been replaced.
+    fn possible_members(&self) -> Vec<NodeId> {
+        let is_non_hosting = self.host_state.leader_view().is_some();
+        if is_non_hosting { self.peers.all() } else { self.other_members() }
+    }
+
     /// The reports of these members on an index, as they arrive. This node may be among them.
     fn ask_about(
         &self,
@@ -127,8 +157,7 @@ impl Consensus {
     ) -> FuturesUnordered<impl Future<Output = Option<(NodeId, PositionReport)>>> {
         let ask = move |id| async move {
             if id == self.identity.node_id() {
-                let continues = term_at(&self.log, self.shard(), index).is_some();
-                return Some((id, PositionReport { continues, ..PositionReport::default() }));
+                return Some((id, self.shipping.report(&self.log, self.shard(), index)));
             }
             match self.call(id, Request::Position(index), self.request_timeout(id, limit)).await {
                 Ok(Response::Position(report)) => Some((id, report)),
@@ -140,11 +169,7 @@ impl Consensus {
 
     /// The running digest at a committed index, from another member.
     pub(crate) async fn digest_from_other_member(&self, index: u64) -> Option<u64> {
-        // Without a leader, a non-hosting node may know only members that have long since been replaced.
-        let is_non_hosting = self.host_state.leader_view().is_some();
-        let members = if is_non_hosting { self.peers.all() } else { self.other_members() };
-
-        let mut reports = self.ask_about(index, members, REQUEST_TIMEOUT);
+        let mut reports = self.ask_about(index, self.possible_members(), REQUEST_TIMEOUT);
         while let Some(report) = reports.next().await {
             // The entry identifies the position too, so a member that has it ends the wait for those that are
             // down.
@@ -157,10 +182,10 @@ impl Consensus {
 
     /// Committed entries after the one with this index and term, in the format of the log archive. `None` if
     /// no other member has them.
-    pub(crate) async fn log_from_other_member(&self, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
+    pub async fn log_from_other_member(&self, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
         inject!(BackupReadsOneReplica => return Ok(None));
 
-        let mut reports = self.ask_about(index, self.other_members(), SEARCH_TIMEOUT);
+        let mut reports = self.ask_about(index, self.possible_members(), SEARCH_TIMEOUT);
         let mut outcome = Ok(None);
         while let Some(report) = reports.next().await {
             let Some((id, _)) = report.filter(|(_, report)| report.continues) else { continue };
@@ -175,60 +200,51 @@ impl Consensus {
     }
 
     async fn download_log(&self, id: NodeId, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
-        let Some(member) = self.view().members.remove(&id) else { return Ok(None) };
+        let Ok(bus) = self.peers.addr_of(id) else { return Ok(None) };
         let request = RepairRequest::LogAfter { shard: self.shard().0, index, term };
         let dialer = self.peers.dialer.clone();
         // The connection must not depend on the event loop of the caller.
         let download = self.runtime.spawn(async move {
-            let Some(download) = dialer.request_repair(&member.bus, request).await? else { return Ok(None) };
+            let Some(download) = dialer.request_repair(&bus, request).await? else { return Ok(None) };
             download.into_bytes().await.map(|entries| Some(Vec::from(entries)))
         });
         download.await.map_err(io::Error::other)?
     }
 
-    /// The last entry that is in the backup location. A node that has just joined or restarted has heard no
-    /// announcement yet, and asks the voters.
-    async fn shipped_as_voters_know(&self) -> Option<u64> {
-        if let Some(shipped) = self.shipped() {
-            return Some(shipped);
-        }
-        inject!(NewLeaderIgnoresBackups => return None);
-
-        let reports: Vec<_> = self.ask_about(0, self.view().voters, REQUEST_TIMEOUT).collect().await;
-        reports.into_iter().flatten().filter_map(|(_, report)| report.shipped).max()
+    /// The entry after which backups may need the log of a learner. This node may have missed announcements,
+    /// so it asks the members. If all have restarted while the location fails, none knows, and all of that
+    /// log counts.
+    async fn needed_after(&self, learner: NodeId) -> Option<u64> {
+        let reports = self.ask_about(0, self.other_members(), REQUEST_TIMEOUT).collect::<Vec<_>>().await;
+        let reports = BTreeMap::from_iter(reports.into_iter().flatten());
+        let shipped = reports.values().filter_map(|report| report.shipped).max().max(self.shipped());
+        shipped.or_else(|| reports.get(&learner)?.retained_after)
     }
 
-    /// Whether the leader should wait before it changes the voters to these, because only a voter that would
-    /// leave has the unshipped log.
-    pub async fn move_waits_for_backups(&self, voters: &[NodeId]) -> bool {
+    /// Whether the leader must keep this learner, because no other member retains the unshipped log. A
+    /// learner that does not answer may only be restarting, and stays too.
+    pub async fn is_needed_for_backups(&self, learner: NodeId) -> bool {
         inject!(MoveDropsUnshippedLog => return false);
+        inject!(NewLeaderIgnoresBackups => if self.shipped().is_none() { return false });
 
-        let Some(shipped) = self.shipped_as_voters_know().await else { return false };
-        let has_log = async |members: Vec<NodeId>| {
-            let reports = self.ask_about(shipped, members, REQUEST_TIMEOUT);
-            reports.any(|report| async move { report.is_some_and(|(_, report)| report.continues) }).await
+        let Some(index) = self.needed_after(learner).await else {
+            return self.shares_unshipped_log() && self.are_backups_enabled();
         };
 
-        let leaving = Vec::from_iter(self.view().voters.into_iter().filter(|id| !voters.contains(id)));
-        if leaving.is_empty() || has_log(voters.to_vec()).await || !has_log(leaving).await {
-            return false;
+        // A witness purges its log regardless of backups.
+        let view = self.view();
+        let members = view.members.keys().copied().filter(|id| !view.is_witness(*id)).collect();
+        let mut reports = self.ask_about(index, members, REQUEST_TIMEOUT);
+        while let Some(report) = reports.next().await {
+            let is_needless = |(id, report): (NodeId, PositionReport)| match id == learner {
+                true => report.retained_after > Some(index),
+                false => report.continues,
+            };
+            if report.is_some_and(is_needless) {
+                return false;
+            }
         }
-
-        self.delay_move(shipped)
-    }
-
-    /// Whether the change of the current membership has waited less than [`MOVE_DELAY_MAX`]. The first call
-    /// for a membership starts that time.
-    fn delay_move(&self, shipped: u64) -> bool {
-        let membership = self.membership_index();
-        let mut delayed = self.shipping.delayed_move.lock().expect("not poisoned");
-        delayed.take_if(|(of, _)| *of != membership);
-
-        let (_, since) = delayed.get_or_insert_with(|| {
-            tracing::info!(shipped, "a replica moves when backups have the log that only it retains");
-            (membership, Instant::now())
-        });
-        since.elapsed() < MOVE_DELAY_MAX
+        true
     }
 }
 
@@ -254,10 +270,9 @@ impl RpcServer {
             return PositionReport::default();
         }
         PositionReport {
-            continues: term_at(&self.log, self.shard, index).is_some(),
             has_entry: self.log.term_and_checksum(self.shard, index).is_some(),
             digest: self.digests.at(index),
-            shipped: *self.shipping.shipped.lock().expect("not poisoned"),
+            ..self.shipping.report(&self.log, self.shard, index)
         }
     }
 

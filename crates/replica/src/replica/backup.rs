@@ -57,9 +57,6 @@ impl super::Replica {
 
     /// An archived entry is committed, so any replica that has applied it can answer for the leader.
     async fn position_without_leader(&self, index: u64) -> OwnPosition {
-        if !self.is_non_hosting() {
-            return OwnPosition::Lagging;
-        }
         match self.consensus().digest_from_other_member(index).await {
             None => OwnPosition::Lagging,
             digest => OwnPosition::Applied { term: None, digest },

@@ -464,6 +464,8 @@ pub(crate) struct PositionReport {
     pub(crate) digest: Option<u64>,
     /// The last entry that is in the backup location, as far as the replica has heard.
     pub(crate) shipped: Option<u64>,
+    /// The last entry that it has purged, if `backup-to` is set.
+    pub(crate) retained_after: Option<u64>,
 }
 
 /// The leader's response to a read index request.

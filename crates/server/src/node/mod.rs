@@ -196,6 +196,8 @@ async fn serve_node(
         Some(new) => quorate_backup::check_recipients(&new.value).map_err(|why| (new.name, why.to_string())),
         None => Ok(()),
     });
+    // The node may lead shards before it is ready. Until the schedule runs, it must drop no unshipped log.
+    cluster.consensus().set_backups_enabled(true);
     let schedule =
         Schedule { config: args.config.clone(), cluster: cluster.clone(), progress: Progress::default() };
     let tracer = match &*args.config.otlp_endpoint() {

@@ -60,6 +60,8 @@ pub use verify::{Gap, Verified, verify};
 const READ_BYTES: usize = 1 << 20;
 /// The difference between the clocks of two hosts that is no evidence of anything.
 const CLOCK_SKEW_MS: u64 = 1000;
+/// While all logs answer, the complete time of an archive lags less than this behind its last entries.
+const SHIPPING_SKEW_MS_MAX: u64 = 5000;
 
 /// What the operator must know of a recovered state.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -359,16 +361,27 @@ fn replay_archive(
 }
 
 /// Reports the archived logs that may lack entries before the target, after a replay from the backup `name`.
-/// An idle log has no later entries either, so its end proves no omission.
+/// An idle log has no later entries either. Only the complete time of the archive tells the two apart.
 fn remark_on_ends(
     archive: &Archive,
     name: &Name,
     shards: &mut ClusterReplay,
     target: RecoveryTarget,
 ) -> io::Result<()> {
-    let ended = shards.ended_shards()?;
+    let mut ended = shards.ended_shards()?;
     let has_several = shards.replays.len() > 1;
     let is_time = matches!(target, RecoveryTarget::Time(_));
+
+    if let Some(complete_ms) = archive.complete_ms().filter(|_| !ended.is_empty()) {
+        if matches!(target, RecoveryTarget::Time(ms) if ms < complete_ms) {
+            ended.retain(|shard| archive.continues_after(*shard, shards.replays[*shard].keyspace.index()));
+        } else if has_passed(archive, shards, ended.len(), target, complete_ms + SHIPPING_SKEW_MS_MAX) {
+            shards.remarks.push(Remark::Omission(format!(
+                "the logs of some shards were shipped only up to {}, as when one has no majority",
+                utc(complete_ms)
+            )));
+        }
+    }
 
     for shard in ended.iter().filter(|_| is_time) {
         let log = if has_several { format!("of shard {shard}") } else { format!("after {name}") };
@@ -384,6 +397,22 @@ fn remark_on_ends(
         shards.remarks.push(if is_newest { Remark::Note(text) } else { Remark::Omission(text) });
     }
     Ok(())
+}
+
+/// Whether the replay has gone beyond a time in some log, of which `ended` have no further entries.
+fn has_passed(
+    archive: &Archive,
+    shards: &ClusterReplay,
+    ended: usize,
+    target: RecoveryTarget,
+    ms: u64,
+) -> bool {
+    let reached_ms = match target {
+        RecoveryTarget::Time(target_ms) if ended < shards.readable_shards().len() => target_ms,
+        _ => shards.time_ms(),
+    };
+    // The time of a log stays ahead after a wrong clock. The entries of an unfinished upload are ahead too.
+    reached_ms > ms && archive.last_upload_ms() > Some(ms)
 }
 
 /// Starts a replay with a base backup of `archive`. It continues with the log of `logs`, if that is given.

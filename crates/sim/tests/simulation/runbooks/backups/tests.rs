@@ -1,5 +1,7 @@
 //! The shipper after restarts, and after a revert of all volumes that nobody tells it of.
 
+use std::ops::Range;
+
 use quorate_inject::{Bug, inject};
 use quorate_replica::recovery::point_in_time;
 use quorate_sim::checkers::Promise;
@@ -86,15 +88,15 @@ fn restarts_and_failovers_need_no_base_backup() {
 
 /// Whether `DRAIN` succeeds for a node. It waits up to 20 seconds for the replicas to move.
 fn drain(operator: &mut Operator, n: usize) -> bool {
-    let id = operator.view(n).and_then(|view| operator.id_in(&view, n)).expect("it is a member");
     operator.run_for(SECOND);
+    let id = operator.view(n).and_then(|view| operator.id_in(&view, n)).expect("it is a member");
     let reply = operator.call(operator.hosts.len() - 1, &format!("QUORATE NODE DRAIN {id}"));
     reply.is_some_and(|reply| reply.as_error().is_none())
 }
 
 /// Replaces all three nodes of a spread cluster while the location fails. Returns the intervals that cannot
-/// be restored afterwards.
-fn gaps_after_replacing_all_nodes() -> Vec<String> {
+/// be restored afterwards. The `forgetful` hosts restart, and so forget how far the log is shipped.
+fn gaps_after_replacing_all_nodes(forgetful: Range<usize>) -> Vec<String> {
     let mut operator = (0..).map(Operator::new).find(|it| it.arbiter.is_none()).expect("some seed fits");
     operator.config.extend([("shards", "2"), ("shard-placement", "spread")]);
     operator.create_cluster(3, 0);
@@ -107,17 +109,21 @@ fn gaps_after_replacing_all_nodes() -> Vec<String> {
         (0..3 + n).for_each(|n| drop(operator.call(n, "SAVE")));
         operator.join(EAST, 1, 2);
         if n == 2 {
-            // The nodes that stay forget how far the log is shipped, so only the last replica with that log
-            // knows it.
-            (3..6).for_each(|n| operator.kill(n));
-            (3..6).for_each(|n| operator.start(n));
+            forgetful.clone().for_each(|n| operator.kill(n));
+            forgetful.clone().for_each(|n| operator.start(n));
         }
         let is_drained = drain(&mut operator, n);
         // The last replica with the unshipped log should wait.
         assert!(is_drained || n == 2, "{}", operator.describe());
     }
 
-    operator.run_for(3 * SECOND);
+    // Neither a long outage nor the restart of a voter or of that replica ends the wait.
+    for n in [3, 2] {
+        operator.kill(n);
+        operator.run_for(5 * SECOND);
+        operator.start(n);
+        operator.run_for(35 * SECOND);
+    }
     operator.backups.location.set_failing(false);
     assert!(drain(&mut operator, 2), "{}", operator.describe());
     write_and_ship(&mut operator, 8);
@@ -133,7 +139,9 @@ fn gaps_after_replacing_all_nodes() -> Vec<String> {
 #[test]
 #[ignore = "extended"]
 fn backups_have_no_gap_when_all_nodes_are_replaced() {
-    assert_eq!(gaps_after_replacing_all_nodes(), [""; 0]);
+    for forgetful in [3..6, 0..6] {
+        assert_eq!(gaps_after_replacing_all_nodes(forgetful), [""; 0]);
+    }
 }
 
 #[test]
@@ -141,6 +149,6 @@ fn backups_have_no_gap_when_all_nodes_are_replaced() {
 fn a_gap_after_a_move_is_caught() {
     for bug in [Bug::BackupReadsOneReplica, Bug::MoveDropsUnshippedLog, Bug::NewLeaderIgnoresBackups] {
         let _injected = inject(Some(bug));
-        assert_ne!(gaps_after_replacing_all_nodes(), [""; 0], "{bug:?}");
+        assert_ne!(gaps_after_replacing_all_nodes(3..6), [""; 0], "{bug:?}");
     }
 }
