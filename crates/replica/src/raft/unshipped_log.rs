@@ -211,13 +211,19 @@ impl Consensus {
         download.await.map_err(io::Error::other)?
     }
 
+    /// A witness purges its log regardless of backups, and does not notice when `backup-to` is cleared.
+    fn members_with_data(&self) -> Vec<NodeId> {
+        let view = self.view();
+        view.members.keys().copied().filter(|id| !view.is_witness(*id)).collect()
+    }
+
     /// The entry after which backups may need the log of a learner. This node may have missed announcements,
     /// so it asks the members. If all have restarted while the location fails, none knows, and all of that
     /// log counts.
     async fn needed_after(&self, learner: NodeId) -> Option<u64> {
-        let reports = self.ask_about(0, self.other_members(), REQUEST_TIMEOUT).collect::<Vec<_>>().await;
+        let reports = self.ask_about(0, self.members_with_data(), REQUEST_TIMEOUT).collect::<Vec<_>>().await;
         let reports = BTreeMap::from_iter(reports.into_iter().flatten());
-        let shipped = reports.values().filter_map(|report| report.shipped).max().max(self.shipped());
+        let shipped = reports.values().filter_map(|report| report.shipped).max();
         shipped.or_else(|| reports.get(&learner)?.retained_after)
     }
 
@@ -231,10 +237,7 @@ impl Consensus {
             return self.shares_unshipped_log() && self.are_backups_enabled();
         };
 
-        // A witness purges its log regardless of backups.
-        let view = self.view();
-        let members = view.members.keys().copied().filter(|id| !view.is_witness(*id)).collect();
-        let mut reports = self.ask_about(index, members, REQUEST_TIMEOUT);
+        let mut reports = self.ask_about(index, self.members_with_data(), REQUEST_TIMEOUT);
         while let Some(report) = reports.next().await {
             let is_needless = |(id, report): (NodeId, PositionReport)| match id == learner {
                 true => report.retained_after > Some(index),
