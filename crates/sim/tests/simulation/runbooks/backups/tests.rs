@@ -89,8 +89,12 @@ fn restarts_and_failovers_need_no_base_backup() {
 /// Whether `DRAIN` succeeds for a node. It waits up to 20 seconds for the replicas to move.
 fn drain(operator: &mut Operator, n: usize) -> bool {
     operator.run_for(SECOND);
+    operator.run_until(30 * SECOND, |it| (0..it.hosts.len()).all(|n| it.is_serving(n)));
     let id = operator.view(n).and_then(|view| operator.id_in(&view, n)).expect("it is a member");
     let reply = operator.call(operator.hosts.len() - 1, &format!("QUORATE NODE DRAIN {id}"));
+
+    let is_drained = operator.hosts[n].sim.with_cluster(&operator.world, |cluster| cluster.is_drained(id));
+    assert_eq!(is_drained, Some(true), "{}", operator.describe());
     reply.is_some_and(|reply| reply.as_error().is_none())
 }
 
