@@ -1,14 +1,14 @@
 """Backups of a spread cluster have no gap when its replicas move."""
 
 import contextlib
+import re
 import time
 
 import pytest
 from support.backups import run, ship, warnings
 from support.cluster import eventually
 from support.load import Load
-from support.resp_client import ErrorReply
-from support.shards import groups, wait_groups
+from support.shards import groups, rows, wait_groups
 
 # The nodes keep no log for any other reason.
 SETTINGS = ["shards=6", "shard-placement=spread", "shard-groups=2", "log-keep-size=0", "write-timeout=30000"]
@@ -19,6 +19,12 @@ def add_node(cluster, through):
     for each in cluster.running:
         each.call("SAVE", timeout=60)
     cluster.add("--join", f"127.0.0.1:{through.port}", "--cluster-secret-file", str(cluster.secret_file()), join=False).wait_answers()
+
+
+def drain(node, through):
+    """The reply as text, also if it is an error."""
+    with through.connect(timeout=60) as connection:
+        return str(connection.pipeline([("QUORATE", "NODE", "DRAIN", node.number)])[0])
 
 
 def drain_and_kill(node, through):
@@ -67,10 +73,7 @@ def test_all_nodes_of_a_group_are_replaced_before_their_log_is_shipped(six, tmp_
                 drain_and_kill(node, kept[0])
 
             add_node(six, kept[0])
-            with contextlib.suppress(ErrorReply):
-                kept[0].call("QUORATE", "NODE", "DRAIN", last.number, timeout=60)
-            waits = lambda: any("a replica moves when backups have" in node.log() for node in six.running)  # noqa: E731
-            eventually(lambda: waits() or last.number not in groups(kept[0])[log], "the move waits, or is done")
+            eventually(lambda: re.search("the backups lack|can be stopped", drain(last, kept[0])), "the copy stays, or has moved", timeout=120)
         drain_and_kill(last, kept[0])
     load.assert_kept(kept[0])
     assert_no_gap(six, tmp_path / "backups")
@@ -93,3 +96,33 @@ def test_the_log_outlives_a_long_failure_of_the_location_and_of_the_shipping_nod
         write_and_compact("late")
         shipper.kill()
     assert_no_gap(six, tmp_path / "backups")
+
+
+@pytest.mark.extended
+@pytest.mark.slow_elections
+def test_drain_waits_for_unshipped_log_until_backups_are_turned_off(make_cluster, tmp_path):
+    cluster = make_cluster(["shards=2", "shard-logs=separate", "shard-placement=spread"]).start(2)
+    first, last = cluster.nodes
+    # A witness has that log too, but does not retain it.
+    witness = cluster.add("--role", "witness")
+
+    def hosts():
+        return {node for row in rows(first) if row["log"] == 1 for node in row["nodes"]}
+
+    eventually(lambda: hosts() == {1, 2, witness.number} and first.status()["slots-to-move"] == 0, "all vote")
+    (tmp_path / "backups").mkdir()
+    first.call("CONFIG", "SET", "backup-to", tmp_path / "backups")
+    ship(first, last)
+
+    with failing(tmp_path / "backups"):
+        first.call("MSET", "{a}", 1, "{b}", 1)
+        eventually(lambda: "nothing is saved" in warnings(first) + warnings(last), "the location fails", timeout=60)
+        # The new replicas start from these snapshots, without the earlier log.
+        first.call("SAVE")
+        last.call("SAVE")
+        new = cluster.start(5).nodes[-1]
+
+        eventually(lambda: "can be stopped" in drain(first, new), "the other old node has the log", timeout=120)
+        eventually(lambda: "the backups lack" in drain(last, new), "the last copy stays", timeout=120)
+        new.call("CONFIG", "SET", "backup-to", "")
+        eventually(lambda: "can be stopped" in drain(last, new), "no log is needed any more", timeout=120)
