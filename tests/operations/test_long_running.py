@@ -64,6 +64,8 @@ def test_status_names_a_wrong_port(make_cluster, offset, cause):
     assert code == 1 and cause in text, text
 
 
+# A pass skips the pages of the `worker` threads, and measured times decide which commands run there.
+DEFRAGMENTATION = ["cores=1", "active-defrag-ignore-bytes=4mb", "active-defrag-cycle-min=25"]
 WRITES = {
     "strings": lambda key, value: ("SET", key, value),
     "small hashes": lambda key, value: ("HSET", key, *(word for n in range(30) for word in (n, value[: len(value) // 80]))),
@@ -73,7 +75,7 @@ WRITES = {
 
 @pytest.mark.parametrize("kind", ["strings", *(pytest.param(kind, marks=pytest.mark.extended) for kind in list(WRITES)[1:])])
 def test_defragmentation_returns_memory_and_changes_no_data(make_cluster, kind):
-    (node,) = make_cluster([DEBUG, "activedefrag=no", "active-defrag-ignore-bytes=4mb", "active-defrag-cycle-min=25"]).start(1).nodes
+    (node,) = make_cluster([DEBUG, "activedefrag=no", *DEFRAGMENTATION]).start(1).nodes
     choice = random.Random(1)
     with node.connect(timeout=60) as connection:
         for size in (1500, 2500, 4000):
@@ -92,7 +94,7 @@ def test_defragmentation_returns_memory_and_changes_no_data(make_cluster, kind):
 
 
 def test_defragmentation_reaches_values_of_tens_of_kilobytes(make_cluster):
-    (node,) = make_cluster(["activedefrag=no", "active-defrag-ignore-bytes=4mb", "active-defrag-cycle-min=25"]).start(1).nodes
+    (node,) = make_cluster(["activedefrag=no", *DEFRAGMENTATION]).start(1).nodes
     with node.connect(timeout=60) as connection:
         connection.pipeline([("SETRANGE", n, 30_000, "x") for n in range(3000)])
         connection.call("DEL", *(n for n in range(3000) if n % 8))
@@ -100,7 +102,7 @@ def test_defragmentation_reaches_values_of_tens_of_kilobytes(make_cluster):
     wasted = figure(node, "memory", "mem_fragmentation_bytes")
 
     node.call("CONFIG", "SET", "activedefrag", "yes")
-    eventually(lambda: figure(node, "memory", "mem_fragmentation_bytes") < wasted * 0.6, f"less than {wasted} bytes are wasted", timeout=60)
+    eventually(lambda: figure(node, "memory", "mem_fragmentation_bytes") < wasted * 0.4, f"less than {wasted} bytes are wasted", timeout=60)
     # The pass may still be running.
     eventually(lambda: figure(node, "stats", "active_defrag_hits") > 200, "most of the 375 values have moved", timeout=60)
 
