@@ -154,7 +154,7 @@ pub use state::transactions::locked_keys::ParticipantWrites;
 pub use state::transactions::remote_keys::RemoteKeys;
 pub use state::transactions::remote_keys::listings::{Listing, ListingQuery};
 pub use state::transactions::remote_keys::messages::{LargeValue, RemoteAnswers, RemoteCalls};
-pub use state::transactions::txn_locks::TxnId;
+pub use state::transactions::txn_locks::{LOCK_RECORD_BYTES, LOCK_TABLE_BYTES_MAX, TxnId};
 pub use state::transactions::write_set::RUN_BYTES_MAX;
 pub use state::versions::read_views::ReadView;
 pub use state::versions::retention::Retained;

@@ -10,8 +10,8 @@ use quorate_inject::{Bug, inject, is_injected};
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{
-    AllKeys, BlockedCommand, COPIES_TOO_LARGE, CommandError, Element, RunResult, ShardSet, UnblockReason,
-    WRITES_TOO_LARGE,
+    AllKeys, BlockedCommand, COPIES_TOO_LARGE, CommandError, Element, LOCK_RECORD_BYTES,
+    LOCK_TABLE_BYTES_MAX, RunResult, ShardSet, UnblockReason, WRITES_TOO_LARGE,
 };
 use quorate_replica::{Failure, Replica};
 
@@ -27,9 +27,7 @@ const ROUNDS_MAX: usize = 8;
 const KEYS_MAX: usize = 1000;
 /// The most room in the lock tables that the [last round by name](LockSet::begin_last_round_by_name) takes.
 /// That is half of one table (R39), so that other transactions still get their locks.
-const LOCK_BYTES_MAX: usize = 32 << 20;
-/// What a lock table charges for a key, beside its name.
-const LOCK_RECORD_BYTES: usize = 128;
+const LOCK_BYTES_MAX: usize = LOCK_TABLE_BYTES_MAX / 2;
 /// A transaction that still lacks keys after this many discovery runs loads all keys.
 const DISCOVERIES_MAX: usize = 4;
 /// The approximate backoff after the first lock conflict, in microseconds.

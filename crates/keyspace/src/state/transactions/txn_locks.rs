@@ -33,9 +33,9 @@ const RESERVATION_BYTES_MAX: usize = 64 << 10;
 /// key would always be locked.
 const FEW_KEYS: usize = 16;
 /// The byte limit for locks and pending participant writes. Beyond it, no further lock is granted (R39).
-const BYTES_MAX: usize = 64 << 20;
+pub const LOCK_TABLE_BYTES_MAX: usize = 64 << 20;
 /// The approximate overhead of one record, without keys and writes.
-const RECORD_BYTES: usize = 128;
+pub const LOCK_RECORD_BYTES: usize = 128;
 /// The node id in the reservation of a single-shard command that hit a lock.
 const NO_NODE: u64 = u64::MAX;
 
@@ -119,7 +119,7 @@ impl LockScope {
     }
 
     fn bytes(&self) -> usize {
-        self.keys.iter().map(|key| RECORD_BYTES + key.len()).sum()
+        self.keys.iter().map(|key| LOCK_RECORD_BYTES + key.len()).sum()
     }
 }
 
@@ -139,7 +139,7 @@ pub(crate) struct TxnLock {
 
 impl TxnLock {
     fn bytes(&self) -> usize {
-        RECORD_BYTES + self.scope.bytes() + self.prepared.as_ref().map_or(0, |prepared| prepared.bytes())
+        LOCK_RECORD_BYTES + self.scope.bytes() + self.prepared.as_ref().map_or(0, |prepared| prepared.bytes())
     }
 
     fn overlaps(&self, scope: &LockScope) -> bool {
@@ -167,7 +167,8 @@ impl CommitRecord {
     }
 
     fn bytes(&self) -> usize {
-        RECORD_BYTES + self.participants.values().map(|steps| RECORD_BYTES + steps.len()).sum::<usize>()
+        LOCK_RECORD_BYTES
+            + self.participants.values().map(|steps| LOCK_RECORD_BYTES + steps.len()).sum::<usize>()
     }
 }
 
@@ -267,7 +268,7 @@ impl TxnLocks {
     /// Whether the byte limit allows more locks (R39).
     pub(crate) fn has_room(&self) -> bool {
         inject!(CommitRecordsUnbounded => return true);
-        self.bytes < BYTES_MAX
+        self.bytes < LOCK_TABLE_BYTES_MAX
     }
 
     /// Whether a transaction is aborted or already committed, and so can acquire no more locks (R26).
@@ -367,7 +368,7 @@ impl TxnLocks {
             "a shard is locked only if no other transaction has a lock in it"
         );
         let lock = self.by_tid.entry(tid).or_insert_with(|| {
-            self.bytes += RECORD_BYTES;
+            self.bytes += LOCK_RECORD_BYTES;
             new_lock
         });
 
@@ -381,7 +382,7 @@ impl TxnLocks {
         }
         for key in scope.keys {
             if lock.scope.keys.insert(key.clone()) {
-                self.bytes += RECORD_BYTES + key.len();
+                self.bytes += LOCK_RECORD_BYTES + key.len();
                 let former = self.by_key.insert(key, tid);
                 debug_assert!(former.is_none_or(|holder| holder == tid), "a key has one exclusive holder");
             }
@@ -405,7 +406,7 @@ impl TxnLocks {
             if reservation.scope.keys.contains(&key) {
                 continue;
             }
-            bytes += RECORD_BYTES + key.len();
+            bytes += LOCK_RECORD_BYTES + key.len();
             if bytes > RESERVATION_BYTES_MAX {
                 // A command does not reserve the whole shard, because any other command would end that
                 // reservation.
@@ -528,7 +529,7 @@ impl TxnLocks {
     /// Adds a key to a restored lock. Returns false if there is no such lock, or the key is locked already.
     pub(crate) fn restore_key(&mut self, tid: TxnId, key: &[u8]) -> bool {
         let Some(lock) = self.by_tid.get_mut(&tid) else { return false };
-        self.bytes += RECORD_BYTES + key.len();
+        self.bytes += LOCK_RECORD_BYTES + key.len();
         lock.scope.keys.insert(key.into()) && self.by_key.insert(key.into(), tid).is_none()
     }
 
@@ -654,7 +655,7 @@ mod tests {
             assert!(!txn_locks.acquire(tid(n), (0, n), scope(&["a"]), 0));
         }
         assert_eq!(txn_locks.reservations.len(), RESERVATIONS_MAX);
-        let participants = BTreeMap::from([(1, vec![0; BYTES_MAX])]);
+        let participants = BTreeMap::from([(1, vec![0; LOCK_TABLE_BYTES_MAX])]);
         txn_locks.record_commit(tid(1), CommitRecord { participants, ..CommitRecord::default() });
         assert!(!txn_locks.has_room());
         txn_locks.acknowledge(tid(1), &[1]);
