@@ -26,7 +26,8 @@ def test_a_request_through_a_follower_is_limited_by_the_host_of_the_leader(make_
 
         (ended,) = c.pipeline([("EVAL", FILL, 0)])
         assert str(ended).startswith("OOM the script was ended")
-        assert 10 < c.call("DBSIZE") <= 105
+        assert c.call("DBSIZE") == 0
+        assert c.call("EVAL", FILL.replace("1000", "10"), 0) is None
     cluster.assert_digests_equal()
 
     # The node replays the limit of the entry, whatever its host has now.
@@ -85,8 +86,10 @@ def test_a_region_refuses_values_that_it_has_no_room_to_send(make_cluster, tmp_p
         c.call("DEL", "a")
         copies = "redis.call('SETRANGE', 'c', 1e6, 'x') for i = 1, 1000 do redis.call('COPY', 'c', 'c' .. i) end"
         eventually(lambda: "the script was ended" in str(c.pipeline([("EVAL", copies, 0)])[0]), "the script reaches its limit")
+        assert c.call("DBSIZE") == 0
+        eventually(lambda: c.call("EVAL", copies.replace("1000", "5"), 0) is None, "a smaller script fits")
     merge(east, west)
-    assert west.call("DBSIZE") == east.call("DBSIZE") > 1
+    assert west.call("DBSIZE") == east.call("DBSIZE") == 6
     assert_survives(east)
 
 
@@ -98,6 +101,23 @@ def test_a_script_that_needs_several_logs_is_limited_by_the_host(make_cluster, t
         assert refused.code == "OOM" and "request-memory-max" in str(refused)
         assert c.call("DBSIZE") == 0
     assert_survives(node)
+
+
+@pytest.mark.parametrize("tags", ["aa", "ab"], ids=["one log", "two logs"])
+def test_a_script_beyond_the_limit_has_no_effect_with_separate_logs(make_cluster, tags):
+    (node,) = make_cluster(["shards=4", "shard-logs=separate", "request-memory-max=20mb"]).start(1).nodes
+    first, second = f"{{{tags[0]}}}1", f"{{{tags[1]}}}2"
+    script = "redis.call('INCR', KEYS[1]) return redis.call('SETBIT', KEYS[2], ARGV[1], 1)"
+    too_large, small = (("EVAL", script, 2, first, second, bit) for bit in (800 * MB, 7))
+    with node.connect(timeout=120) as c:
+        c.call("SCRIPT", "LOAD", script)
+        assert "Its writes were rolled back" in str(c.pipeline([too_large])[0])
+        replies = c.pipeline([("INCR", first), too_large, small, too_large, ("INCR", first)])
+        assert [reply.code for reply in replies[1::2]] == ["OOM", "OOM"] and replies[::2] == [1, 0, 3]
+
+        c.call("QADD", "{a}jobs", f'EVAL "{script}" 2 {first} {second} {800 * MB}', "CALL", "ID", "large")
+        eventually(lambda: "rolled back" in str(c.call("QINFO", "{a}jobs", "ID", "large")), "the job has failed")
+        assert int(c.call("GET", first)) == 3
 
 
 def test_a_monitor_is_closed_before_a_script_fills_the_memory_with_its_lines(make_cluster, tmp_path):

@@ -276,6 +276,8 @@ bugs! {
     ConversionUncharged,
     /// A transaction that exceeds a limit keeps the effects of its earlier commands.
     TransactionHalfApplied,
+    /// A script that exceeds a limit of its request keeps its earlier writes.
+    ScriptHalfApplied,
     /// An entry may use the free memory that the leader saw before it applied an earlier large write.
     OutdatedMemoryStamp,
     /// A script that moves to a dedicated interpreter is not charged again for the commands that it has
@@ -818,7 +820,7 @@ ProxyRepeatsWrites,
     BackupReadsOneReplica,
     /// The last replica that has the unshipped log of a shard moves without waiting for the backups.
     MoveDropsUnshippedLog,
-    /// A leader that has not heard how far the log is shipped moves replicas without asking the voters.
+    /// A leader that has not heard how far the log is shipped moves replicas without asking the members.
     NewLeaderIgnoresBackups,
     /// A restore applies an archived log file that follows another history.
     RestoreJoinsHistories,

@@ -204,6 +204,7 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::TransactionHalfApplied,
         Test::Rule(crate::request_limits::a_transaction_beyond_a_limit_has_no_effect),
     ),
+    (Bug::ScriptHalfApplied, Test::Rule(crate::request_limits::a_script_beyond_a_limit_has_no_effect)),
     (
         Bug::RecordedChangesUncharged,
         Test::Rule(crate::request_limits::deleted_keys_add_up_while_their_changes_are_recorded),

@@ -181,6 +181,24 @@ fn repeat_random_commands(default_seeds: u64) {
 }
 
 #[test]
+fn a_script_that_is_rolled_back_hides_no_earlier_write() {
+    // RENAME makes the file get the net change of the stream so far.
+    const SCRIPT: &str =
+        "redis.call('RENAME','s','t')redis.call('QADD','p','x')redis.call('SETBIT','k',8e7,1)";
+    let shared = "\0directory.set config.request-memory-max 1000000";
+    for request in [
+        format!("EVAL {SCRIPT} 0"),
+        format!("QADD jobs EVAL_\"{SCRIPT}\"_0 CALL TRIES 1"),
+        format!("QSAGA jobs saga STEP EVAL_\"{}\"_0 CALL", SCRIPT.replace("8e7", "'invalid'")),
+    ] {
+        let mut fork = Fork::of(shared, &format!("XADD s * f v; {request}; PING; PING; QADD p y"), "");
+        assert_eq!(fork.read("EXISTS jobs"), if request.starts_with('Q') { ":1" } else { ":0" }, "{request}");
+        assert_eq!(fork.read("XLEN s"), ":1", "{request}");
+        assert_eq!(fork.read("EXISTS t k"), ":0", "{request}");
+    }
+}
+
+#[test]
 fn simple_writes_stay_recognizable() {
     for (lost, file) in [
         ("SET a 1; INCR a; RPUSH l x; ZADD z 1 m; DEL missing", "SET a 1; INCR a; RPUSH l x; ZADD z 1 m"),

@@ -1,5 +1,5 @@
-//! No request uses more work or memory than its limits allow, and a transaction that would has no effect
-//! (R217, R218).
+//! No request uses more work or memory than its limits allow, and a transaction or a script that would has no
+//! effect (R217, R218).
 
 use quorate_keyspace::batch::{BatchBuilder, Header, Watch};
 use quorate_keyspace::regions::{COMMAND, Change, NewRegion, Request};
@@ -135,14 +135,63 @@ fn the_search_in_a_large_compact_encoding_is_charged() {
 }
 
 #[test]
-fn a_script_is_ended_at_the_memory_limit_and_keeps_its_writes() {
-    let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
-    assert_eq!(
-        pair.run(&format!("EVAL {FILL} 0 100")),
-        "-OOM the script was ended: it needs more memory than request-memory-max allows. Its earlier writes \
-         stay."
-    );
-    assert_eq!(pair.run("DBSIZE"), "4");
+pub(crate) fn a_script_beyond_a_limit_has_no_effect() {
+    const WRITES: &str = "redis.call('SET','first',1)~redis.call('SREM','a','m1')~redis.call('DEL','b')";
+    let limits = [("request-memory-max", 4 * MB)];
+    for mut pair in [Pair::new(&limits), region(&limits)] {
+        pair.add_sets();
+        let session = pair.run("ONCE");
+        let body = format!("{WRITES}~{}", FILL.replace("ARGV[1]", "100"));
+        let library = format!("#!lua~name=lib\nredis.register_function('fill',function()~{body}~end)");
+        assert_eq!(pair.run(&format!("FUNCTION LOAD {library}")), r#""lib""#);
+        let before = pair.run("DEBUG DIGEST");
+
+        for text in [
+            format!("EVAL {body} 0"),
+            format!("ONCE {session} 1 EVAL {body} 0"),
+            "FCALL fill 0".to_owned(),
+            // The script ignores the error of its last command.
+            format!("EVAL {WRITES}~redis.pcall('SETBIT','k',8e7,1)~return~1 0"),
+        ] {
+            assert_eq!(pair.run(&text), format!("{ENDED}. Its writes were rolled back."), "{text}");
+            assert_eq!(pair.run("DEBUG DIGEST"), before, "{text}");
+        }
+
+        pair.run("QADD q FCALL~fill~0 CALL ID fill");
+        pair.gateway.time_ms += 1;
+        assert!(pair.run("QINFO q ID fill").contains("Its writes were rolled back."));
+        assert_eq!(pair.run("EXISTS first k1"), "0");
+
+        // The other requests of the entry stay, and they get the memory.
+        let replies = pair.apply(batch(&["SET x 1", "FCALL fill 0", "SETBIT y 8000000 1", "EXISTS x y b"]));
+        assert_eq!([&replies[2], &replies[3]], ["0", "3"]);
+    }
+}
+
+#[test]
+fn a_script_is_rolled_back_if_the_host_has_no_memory_for_its_interpreter() {
+    let mut pair = Pair::new(&[]);
+    pair.measure_memory(100 * MB);
+    let script = "EVAL redis.call('INCR',KEYS[1])~return~#string.rep('x',7e7) 1";
+    let replies = pair.apply(batch(&[&format!("{script} a"), &format!("{script} b")]));
+    assert!(replies.iter().all(|reply| reply.starts_with(ENDED)), "{replies:?}");
+    assert_eq!(pair.run("DBSIZE"), "0");
+}
+
+#[test]
+fn a_script_that_fails_by_itself_or_by_a_script_limit_keeps_its_writes() {
+    let mut pair = Pair::new(&[("script-steps-max", 10_000_000)]);
+    pair.measure_memory(100 * MB);
+    for (failure, error) in [("while~true~do~end", "steps"), ("error('not~enough~memory')", "not enough")] {
+        let reply = pair.run(&format!("EVAL redis.call('INCR','n')~{failure} 0"));
+        assert!(reply.starts_with("-ERR") && reply.contains(error), "{reply}");
+    }
+
+    pair.measure_memory(8000 * MB);
+    pair.run(&format!("\0directory.set config.script-memory-max {}", 64 * MB));
+    let reply = pair.run("EVAL redis.call('INCR','n')~return~#string.rep('x',7e7) 0");
+    assert!(reply.starts_with("-ERR not enough memory"), "{reply}");
+    assert_eq!(pair.run("INCR n"), "4");
 }
 
 #[test]
@@ -363,15 +412,47 @@ fn compare_random_requests(seeds: std::ops::Range<u64>) {
     assert!(discarded > 10, "{discarded}");
 }
 
+/// The same for scripts.
+fn compare_random_scripts(seeds: std::ops::Range<u64>) {
+    const SCRIPT: &[u8] = b"local at = 1 while ARGV[at] do \
+                            redis.pcall(unpack(ARGV, at + 1, at + ARGV[at])) at = at + 1 + ARGV[at] end";
+    let mut rolled_back = 0;
+    for seed in seeds {
+        let mut lines = Lines::new(seed);
+        let mut pair = Pair::new(&[("request-memory-max", 8000)]);
+        for _ in 0..100 {
+            let (before, mut batch) = (pair.gateway.read(0, "DEBUG DIGEST", 0), BatchBuilder::new());
+            for _ in 0..[1, 6][lines.below(2)] {
+                let mut script = vec![b"EVAL".to_vec(), SCRIPT.to_vec(), b"0".to_vec()];
+                for _ in 0..=lines.below(30) {
+                    let call = lines.next();
+                    script.push(call.len().to_string().into_bytes());
+                    script.extend(call);
+                }
+                batch.command(0, &args(&script));
+            }
+            if let [reply] = &pair.apply(batch)[..]
+                && reply.starts_with(ENDED)
+            {
+                assert_eq!(pair.gateway.read(0, "DEBUG DIGEST", 0), before, "seed {seed}");
+                rolled_back += 1;
+            }
+        }
+    }
+    assert!(rolled_back > 10, "{rolled_back}");
+}
+
 #[test]
 fn replicas_agree_on_random_requests_near_the_limits() {
     compare_random_requests(0..5);
+    compare_random_scripts(0..3);
 }
 
 #[test]
 #[ignore = "extended"]
 fn replicas_agree_on_random_requests_with_more_seeds() {
     compare_random_requests(5..200);
+    compare_random_scripts(3..100);
 }
 
 /// A region whose peer never answers.
@@ -391,19 +472,31 @@ const ENDED: &str = "-OOM the script was ended: it needs more memory than reques
 #[test]
 pub(crate) fn deleted_keys_add_up_while_their_changes_are_recorded() {
     let limits = [("request-memory-max", 4 * MB)];
-    let script = "EVAL \
-                  for~i=1,10000~do~local~k=string.rep('k',1000)..i~redis.call('SET',k,1)~redis.call('DEL',k)~end~return~1 \
-                  0";
+    let script =
+        |calls: &str| format!("EVAL local~k=string.rep('k',1000)~for~i=1,10000~do~{calls}~end~return~1 0");
+    let overwriting = script("redis.call('SET',k,i)");
+    let deleting = script("redis.call('SET',k..i,1)~redis.call('DEL',k..i)");
     let mut plain = Pair::new(&limits);
-    assert_eq!(plain.run(script), "1");
-    let reply = plain.run(&format!("PING; {script}"));
-    assert!(reply.starts_with(DISCARDED), "an undo log has the names: {reply}");
+    assert_eq!(plain.run(&overwriting), "1");
+    let reply = plain.run(&deleting);
+    assert!(reply.starts_with(ENDED), "an undo log has the names: {reply}");
 
     assert_eq!(plain.run("XCFGSET changes CAPTURE *"), "+OK");
     for mut pair in [plain, region(&limits)] {
-        let reply = pair.run(script);
-        assert!(reply.starts_with(ENDED), "{reply}");
+        for script in [&overwriting, &deleting] {
+            let reply = pair.run(script);
+            assert!(reply.starts_with(ENDED), "{reply}");
+        }
     }
+}
+
+#[test]
+fn the_rollback_of_a_flush_is_charged() {
+    let mut pair = Pair::new(&[("request-memory-max", 4 * MB), ("request-steps-max", 1_000_000)]);
+    pair.apply(batch(&[&format!("MSET{}", String::from_iter((0..5000).map(|n| format!(" {n} v"))))]));
+    let replies = pair.apply(batch(&["EVAL redis.call('FLUSHALL')~redis.call('SETBIT','k',8e7,1) 0"; 5]));
+    assert!(replies[0].starts_with(ENDED) && replies[4].starts_with("-OVERLOADED"), "{replies:?}");
+    assert_eq!(pair.run("DBSIZE"), "5000");
 }
 
 #[test]
@@ -445,8 +538,8 @@ fn a_script_that_has_used_its_memory_records_changes_without_values() {
 fn a_region_refuses_a_command_whose_effects_do_not_fit() {
     let mut pair = region(&[("request-memory-max", 8 * MB)]);
     assert_eq!(pair.run("SETBIT a 24000000 1"), "0");
-    for _ in 0..7 {
-        pair.run("EVAL for~i=1,10000~do~redis.call('ZADD','z',i,redis.call('ZCARD','z'))~end 0");
+    for _ in 0..14 {
+        pair.run("EVAL for~i=1,5000~do~redis.call('ZADD','z',i,redis.call('ZCARD','z'))~end 0");
     }
     for text in
         ["BITOP NOT b a", "COPY a b", "RENAME a b", "MOVE a 1", "ZREMRANGEBYRANK z 1 -1", "ZPOPMIN z 70000"]
@@ -580,15 +673,6 @@ fn the_line_breaks_of_a_value_are_no_elements_for_a_script() {
 }
 
 #[test]
-fn a_region_does_not_add_up_the_values_that_a_script_replaces() {
-    let mut pair = region(&[("request-memory-max", 48 * MB)]);
-    assert_eq!(
-        pair.run("EVAL for~i=1,1000~do~redis.call('SET','k',string.rep('x',1e5))~end~return~1 0"),
-        "1"
-    );
-}
-
-#[test]
 fn members_with_a_ttl_count_with_their_indexes() {
     for call in ["'HSETEX','k'..i,'EX',100,'FIELDS',1,'f','v'", "'SADDEX','k'..i,'EX',100,'MEMBERS',1,'m'"] {
         let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
@@ -617,6 +701,10 @@ fn a_script_does_not_get_a_reply_whose_elements_do_not_fit_into_the_host() {
     assert_eq!(sample(200_000), "200000");
     let reply = sample(1_100_000);
     assert!(reply.starts_with("-ERR the reply is too large for a script"), "{reply}");
+
+    let reply = pair.run("EVAL redis.call('INCR','n')~return~#redis.call('SRANDMEMBER','s',-1100000) 0");
+    assert!(reply.starts_with(ENDED), "{reply}");
+    assert_eq!(pair.run("EXISTS n"), "0");
 }
 
 #[test]
@@ -649,9 +737,9 @@ pub(crate) fn an_undo_log_must_fit_into_the_host() {
     assert!(reply.starts_with(&format!("{DISCARDED}OOM")), "{reply}");
 }
 
-/// A speculation estimates an undo log, which these scripts do not have in serial execution.
+/// A speculation estimates an undo log, which only the scripts have in serial execution.
 #[test]
-fn a_script_without_an_undo_log_is_not_refused_in_a_speculation() {
+fn a_speculation_refuses_only_what_serial_execution_refuses() {
     let mut pair = Pair::new(&[]);
     let on_each_set = |command: &str| {
         let script = format!("for~i=1,10000~do~redis.call('{command}',KEYS[1],'member'..i)~end");
@@ -659,8 +747,11 @@ fn a_script_without_an_undo_log_is_not_refused_in_a_speculation() {
     };
     pair.apply(on_each_set("SADD"));
     pair.run(&format!("\0directory.set config.request-memory-max {}", MB / 2));
-    assert_eq!(pair.apply(on_each_set("SREM")), ["nil", "nil"]);
-    assert_eq!(pair.run("EXISTS a b"), "0");
+    assert!(pair.apply(on_each_set("SREM")).iter().all(|reply| reply.starts_with(ENDED)));
+
+    let members = Vec::from_iter((1..=10000).map(|n| format!("member{n}"))).join(" ");
+    let replies = pair.apply(batch(&[&format!("SREM a {members}"), &format!("SREM b {members}")]));
+    assert_eq!(replies, ["10000", "10000"]);
 }
 
 #[test]

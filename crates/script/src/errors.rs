@@ -41,6 +41,12 @@ impl ScriptError {
     pub fn is_out_of_memory(&self) -> bool {
         self.text.contains(NO_MEMORY)
     }
+
+    /// Whether this is the interpreter's own out-of-memory error, with no other text.
+    #[must_use]
+    pub fn is_failed_allocation(&self) -> bool {
+        self.text.strip_prefix("ERR ") == Some(NO_MEMORY)
+    }
 }
 
 /// The result of `xpcall` in the prelude.

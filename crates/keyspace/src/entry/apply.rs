@@ -534,6 +534,8 @@ impl Keyspace {
             let command = command::resolve_logged(args, self.level()).ok();
             return replies
                 .write(host, |reply| reply.reject(command, CallContext::Client, &ORIGIN_BACKLOG_FULL));
+        } else if self.is_limited_script(args) {
+            executed = self.execute_limited_script(db, args, seed, replies, host);
         } else {
             replies.write(host, |reply| executed = self.execute_or_block(db, args, seed, reply));
         }
@@ -815,7 +817,7 @@ pub(crate) struct Replies {
 }
 
 impl Replies {
-    fn write(&mut self, host: &mut dyn Host, mut write: impl FnMut(&mut Reply<'_>)) {
+    pub(super) fn write(&mut self, host: &mut dyn Host, mut write: impl FnMut(&mut Reply<'_>)) {
         let mut calls = 0;
         host.reply(self.n, &mut |reply| {
             calls += 1;

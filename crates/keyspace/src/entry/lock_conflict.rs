@@ -18,6 +18,7 @@ use crate::command::routing::{
 };
 use crate::state::keyspace::Keyspace;
 use crate::state::patterns::blocked_clients::BlockedId;
+use crate::state::requests::rollback::UndoScope;
 use crate::state::sharding::slot_map::SlotMap;
 use crate::state::transactions::txn_locks::LockScope;
 
@@ -96,12 +97,14 @@ impl Keyspace {
         hash: u64,
         host: &mut dyn Host,
     ) -> Option<u64> {
-        self.begin_undo();
-        let rerouted = self.rerouted();
         if let Element::Transaction { .. } = element {
             // Steps that the session executes cannot be rolled back, so do a dry run without a host first.
-            self.apply_one(n, element, header, hash, &mut NoHost);
-            self.rollback();
+            self.begin_undo(UndoScope::UsableKeys);
+            let rerouted = self.rerouted();
+            self.unobserved_if(self.lists_lost_writes(), |keyspace| {
+                keyspace.apply_one(n, element, header, hash, &mut NoHost);
+                keyspace.rollback();
+            });
             self.refund_memory();
             if rerouted.load(Relaxed) {
                 return None;
@@ -109,14 +112,22 @@ impl Keyspace {
             self.budget.forget_dry_run();
             return Some(self.apply_one(n, element, header, hash, host));
         }
-        let hash = self.apply_one(n, element, header, hash, &mut Retractable { host, rerouted: &rerouted });
-        if rerouted.load(Relaxed) {
-            self.rollback();
-            self.refund_memory();
-            return None;
-        }
-        self.end_undo();
-        Some(hash)
+
+        let is_rolled_back = |keyspace: &mut Self| {
+            keyspace.apply_one(n, element, header, hash, &mut NoHost);
+            keyspace.has_rerouted() || keyspace.budget.must_roll_back_script()
+        };
+        self.with_undo(UndoScope::UsableKeys, is_rolled_back, |keyspace| {
+            let rerouted = &keyspace.rerouted();
+            let hash = keyspace.apply_one(n, element, header, hash, &mut Retractable { host, rerouted });
+            if rerouted.load(Relaxed) {
+                keyspace.rollback();
+                keyspace.refund_memory();
+                return None;
+            }
+            keyspace.end_undo_of_script();
+            Some(hash)
+        })
     }
 
     /// Reserves the keys of an element that hit a lock (R33).

@@ -7,6 +7,7 @@
 //! | [`discard`] | describing the requests of an entry, and leaving out those that the operator discards |
 //! | `atomic` | transactions that have no effect if a command fails |
 //! | `transaction_limits` | transactions that exceed the limits of a request |
+//! | `script_limits` | scripts that exceed those limits |
 //! | `read_only` | executing transactions and scripts that cannot write outside the log |
 //! | `transaction_reads` | measuring the reads of a transaction ahead |
 //! | `parallel` | executing expensive commands on several threads |
@@ -33,6 +34,7 @@ pub(crate) mod parallel;
 pub(crate) mod prefetch;
 pub(crate) mod prepared;
 mod read_only;
+mod script_limits;
 pub(crate) mod timers;
 mod transaction_limits;
 mod transaction_reads;

@@ -18,6 +18,7 @@ use crate::command::{Command, CostKind, KeyFlags, flags_by_arguments};
 use crate::state::keyspace::Keyspace;
 use crate::state::observers::change_capture::VALUE_BYTES_MAX;
 use crate::state::requests::budget::{Charge, Enforcement, Exceeded};
+use crate::state::requests::rollback::UndoScope;
 
 /// The most commands whose work grows with their key that run directly. Each visits one value at most.
 const SCANS_MAX: usize = 64;
@@ -81,9 +82,7 @@ impl Keyspace {
         }
 
         let is_final = self.access_set.is_some() || steps.iter().any(|step| matches!(step, Step::Local(_)));
-        let lists_lost_writes =
-            self.observers.journal.as_ref().is_some_and(|journal| journal.deferred.is_some());
-        if is_final || lists_lost_writes {
+        if is_final || self.lists_lost_writes() {
             let mut discarded = *replies;
             self.dry_run(|keyspace| keyspace.run_steps(steps, seed_of, &mut discarded, &mut NoHost))?;
             self.budget.forget_dry_run();
@@ -140,7 +139,7 @@ impl Keyspace {
         let replies_before = *replies;
         let mut outcome = Ok(());
         let mut sleep_ms = 0;
-        self.begin_undo_of_all_keys();
+        self.begin_undo(UndoScope::AllKeys);
 
         // A reply can be taken back only within one call of the host.
         host.reply(replies.n, &mut |reply| {

@@ -29,8 +29,6 @@ pub(super) struct Recorded {
     added: EffectMemory,
     /// The streams and queues that it has changed.
     pub(super) compared: u64,
-    /// The memory of the earlier effects that it has superseded.
-    pub(super) freed: u64,
     /// The capacity that the histories have gained.
     pub(super) grown_bytes: u64,
 }
@@ -62,7 +60,7 @@ impl WriteCtx<'_> {
     /// takes one step.
     pub(super) fn charge_effects(&mut self, recorded: Recorded, hashed_bytes: usize) {
         let bytes = recorded.added.total() + recorded.grown_bytes;
-        self.keyspace.charge_effects(bytes, recorded.freed);
+        self.keyspace.charge_effects(bytes);
 
         let args = self.args.len() as u64;
         let copying = bytes / BYTES_PER_STEP + args * ARGUMENT_STEPS;

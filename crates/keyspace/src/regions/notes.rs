@@ -26,7 +26,7 @@ impl Keyspace {
 
         let note = note(self);
         if let Some(regions) = &mut self.observers.regions {
-            regions.recorder.notes.push(note);
+            regions.recorder.notes.push((regions.recorder.staged.len(), note));
         }
     }
 

@@ -305,6 +305,7 @@ impl Keyspace {
     }
 
     fn stage_effects(&mut self, cause: &mut Cause<'_>, recorded: &mut Recorded) {
+        let charges_commands = self.level().charges_commands;
         let Some(regions) = self.observers.regions.as_deref_mut() else { return };
         let recorder = &mut regions.recorder;
         let rules = &self.settings.rules;
@@ -338,6 +339,10 @@ impl Keyspace {
             let was_staged =
                 self.observers.undo.is_some() && !recorder.staged_keys.insert((key.db, name.into()));
             if was_staged {
+                // Nothing would be charged for the entry of a write without effects.
+                if effects.is_empty() && charges_commands {
+                    continue;
+                }
                 key.value = None;
             }
             recorded.add_key(name, &effects, || !was_staged && !regions.live.keys.contains(key.id()));
@@ -354,25 +359,28 @@ impl Keyspace {
         const KEPT_CAPACITY: usize = 1024;
 
         let compacts = self.level().measures_contents;
+        let keeps_order = self.level().charges_commands;
         let time_ms = self.meta.time_ms;
         let Some(regions) = self.observers.regions.as_deref_mut() else { return };
         regions.recorder.installed.clear();
         regions.recorder.staged_keys.clear();
 
-        for note in regions.recorder.notes.drain(..) {
-            note.put(&mut regions.core.open);
-        }
-
+        // The notes of a ONCE request must enclose its effects. Older cluster versions put all notes first.
+        let mut notes = std::mem::take(&mut regions.recorder.notes).into_iter().peekable();
         let mut staged = std::mem::take(&mut regions.recorder.staged);
-        for (mut key, effects) in staged.drain(..) {
+        for (position, (mut key, effects)) in staged.drain(..).enumerate() {
+            while let Some((_, note)) = notes.next_if(|(at, _)| *at <= position || !keeps_order) {
+                note.put(&mut regions.core.open);
+            }
+
             let old =
                 key.value.take().zip(key.expiry_ms).map(|(value, expiry_ms)| Stored { value, expiry_ms });
             let origin = regions.origin.clone();
             let effects = effects.into_iter().map(|bytes| Effect { origin: origin.clone(), time_ms, bytes });
-            let added = regions.add_own(key.id(), &self.settings.rules, || old, effects, compacts);
-            recorded.freed += added.freed.total();
-            recorded.grown_bytes += added.grown_bytes;
+            recorded.grown_bytes +=
+                regions.add_own(key.id(), &self.settings.rules, || old, effects, compacts);
         }
+        notes.for_each(|(_, note)| note.put(&mut regions.core.open));
 
         staged.shrink_to(KEPT_CAPACITY);
         regions.recorder.touched.shrink_to(KEPT_CAPACITY);

@@ -1,14 +1,17 @@
 //! Each limit holds in the middle of an entry, and of a script.
 
 use quorate_inject::Bug;
-use quorate_keyspace::batch::BatchBuilder;
-use quorate_keyspace::{LAZY_FREE_BYTES_MAX, RUN_BYTES_MAX};
+use quorate_keyspace::batch::{BatchBuilder, SEMANTICS};
+use quorate_keyspace::{LAZY_FREE_BYTES_MAX, RUN_BYTES_MAX, Reply};
+use quorate_resp::Protocol;
 
 use crate::allocator::{exclusive, peak_of, used};
 use crate::{Cores, HOUR_MS, MB, Node, with_bug};
 
 /// The working memory of the commands in these tests.
 const WORKING_BYTES: usize = 12 * MB;
+/// The last cluster version whose scripts have no undo log.
+const WITHOUT_UNDO: u16 = 8;
 
 fn script_loop(count: usize, calls: &str) -> String {
     format!("EVAL for~i=1,{count}~do~{calls}~end 1 k#")
@@ -21,9 +24,9 @@ fn growth(node: &mut Node, text: &str, count: usize) -> usize {
 }
 
 /// The growth for each way to retire 150 MB in one entry.
-fn growth_by_garbage(bug: Option<Bug>) -> [usize; 3] {
+fn growth_by_garbage(level: u16, bug: Option<Bug>) -> [usize; 3] {
     let _alone = exclusive();
-    let mut node = Node::new();
+    let mut node = Node::at_level(level);
     node.repeat("RPUSH a %1000", 0..1500);
     let sort = script_loop(100, "redis.call('sort','a','by','nosort','store','d')");
     let flush = script_loop(100, "redis.call('setrange','s',1500000,'x')~redis.call('flushall')");
@@ -45,8 +48,10 @@ fn growth_by_speculation(bug: Option<Bug>) -> usize {
 
 #[test]
 fn deleted_values_are_freed_within_an_entry() {
-    let grown = growth_by_garbage(None);
-    assert!(grown.iter().all(|grown| *grown < LAZY_FREE_BYTES_MAX + WORKING_BYTES), "{grown:?}");
+    for level in [WITHOUT_UNDO, SEMANTICS] {
+        let grown = growth_by_garbage(level, None);
+        assert!(grown.iter().all(|grown| *grown < LAZY_FREE_BYTES_MAX + WORKING_BYTES), "{level}: {grown:?}");
+    }
 }
 
 #[test]
@@ -58,7 +63,7 @@ fn speculation_falls_back_to_serial_execution() {
 #[cfg(feature = "injected")]
 #[test]
 fn missing_limits_are_caught() {
-    let grown = growth_by_garbage(Some(Bug::LazyFreeUnbounded));
+    let grown = growth_by_garbage(WITHOUT_UNDO, Some(Bug::LazyFreeUnbounded));
     assert!(grown.iter().all(|grown| *grown > LAZY_FREE_BYTES_MAX + WORKING_BYTES), "{grown:?}");
     assert!(growth_by_speculation(Some(Bug::SpeculationUnbounded)) > RUN_BYTES_MAX + WORKING_BYTES);
 }
@@ -83,11 +88,45 @@ fn old_values_are_dropped_within_a_script() {
 /// The growth when a script rewrites 60 documents of 1 MB, whose sizes stay the same.
 fn growth_by_wide_paths(bug: Option<Bug>) -> usize {
     let _alone = exclusive();
-    let mut node = Node::new();
+    let mut node = Node::at_level(WITHOUT_UNDO);
+    add_documents(&mut node);
+    node.set_history(HOUR_MS, MB);
+    with_bug(bug, || growth(&mut node, &script_loop(60, REWRITE_DOCUMENT), 1))
+}
+
+const REWRITE_DOCUMENT: &str = "redis.call('json.set','d'..i,'$[*][0]',2)";
+
+fn add_documents(node: &mut Node) {
     node.repeat(&format!("JSON.SET d# $ [{}0]", "0,".repeat(2500)), 1..=60);
     node.repeat(r#"JSON.SET d# $[*] [1,"%400"]"#, 1..=60);
-    node.set_history(HOUR_MS, MB);
-    with_bug(bug, || growth(&mut node, &script_loop(60, "redis.call('json.set','d'..i,'$[*][0]',2)"), 1))
+}
+
+#[test]
+fn an_undo_log_stays_within_the_limit_if_short_commands_edit_whole_values() {
+    let _alone = exclusive();
+    let mut node = Node::new();
+    add_documents(&mut node);
+    let fill = "redis.call('rpush','l#',math.fmod(i,4)==0~and~'x'~or~('y'):rep(200))";
+    node.repeat(&script_loop(5000, fill), 1..=60);
+    node.repeat(&script_loop(10_000, "redis.call('zadd','z#',i,('m'):rep(50)..i)"), 1..=60);
+    node.run(&[&format!("\0directory.set config.request-memory-max {}", 8 * MB)]);
+
+    let digest = |node: &mut Node| {
+        let (mut batch, mut reply) = (BatchBuilder::new(), Vec::new());
+        batch.command(0, &[b"DEBUG", b"DIGEST"]);
+        node.apply_for(batch, &mut Reply::new(&mut reply, Protocol::Resp2));
+        String::from_utf8(reply).unwrap()
+    };
+    let before = digest(&mut node);
+    assert!(!before.starts_with('-'), "{before}");
+    for edit in
+        [REWRITE_DOCUMENT, "redis.call('lrem','l'..i,0,'x')", "redis.call('zremrangebyrank','z'..i,0,2000)"]
+    {
+        node.free_garbage();
+        let grown = growth(&mut node, &script_loop(60, edit), 1);
+        assert!(grown < 8 * MB + WORKING_BYTES, "{edit}: {grown}");
+        assert_eq!(digest(&mut node), before, "{edit}");
+    }
 }
 
 #[test]

@@ -61,11 +61,17 @@ struct Node {
     keyspace: Keyspace,
     time_ms: u64,
     cores: Option<Cores>,
+    semantics: u16,
 }
 
 impl Node {
     fn new() -> Self {
-        let mut node = Self { keyspace: Keyspace::new(16), time_ms: 1_700_000_000_000, cores: None };
+        Self::at_level(SEMANTICS)
+    }
+
+    fn at_level(semantics: u16) -> Self {
+        let mut node =
+            Self { keyspace: Keyspace::new(16), time_ms: 1_700_000_000_000, cores: None, semantics };
         node.run(&["\0bootstrap 0123456789abcdef 0123456789abcdef"]);
         node
     }
@@ -94,7 +100,7 @@ impl Node {
     fn apply_for(&mut self, batch: BatchBuilder, host: &mut dyn Host) {
         let index = self.keyspace.index() + 1;
         let header = Header {
-            semantics: SEMANTICS,
+            semantics: self.semantics,
             term: 1,
             gateway_node: 1,
             gateway_start: 1,

@@ -261,6 +261,22 @@ fn a_late_replay_keeps_the_keys_whose_ttl_was_extended() {
 }
 
 #[test]
+fn the_replay_skips_a_retried_script() {
+    const SCRIPT: &str = "EVAL redis.call('INCR',KEYS[1])redis.call('INCR',KEYS[2]) 2 home:a home:b";
+    for in_transaction in ["", ";"] {
+        let mut group = Group::new(2);
+        let request = format!("ONCE {} 1{in_transaction} {SCRIPT}", group.run(WEST, "ONCE"));
+        group.settle();
+        group.cut(EAST, WEST);
+        group.run(EAST, &request);
+        let lines = take_over_from_east(&mut group);
+        group.run(WEST, &request);
+        replay(&mut group, &lines);
+        assert_eq!(group.read(WEST, "MGET home:a home:b"), r#"["1", "1"]"#, "{request}");
+    }
+}
+
+#[test]
 fn the_replay_skips_a_retried_request_and_adds_the_void_jobs() {
     let mut group = Group::new(2);
     group.run(EAST, "QADD home:q old");

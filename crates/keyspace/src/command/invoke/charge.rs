@@ -16,6 +16,7 @@ use crate::command::{Command, CostKind, Flags, Group, Nested};
 use crate::state::keyspace::Keyspace;
 use crate::state::requests::budget::{Charge, Exceeded};
 use crate::state::requests::request_limits::Limits;
+use crate::state::requests::undo_charges::words_of_work;
 
 /// One step parses this many bytes of a document or a payload.
 const PARSED_BYTES_PER_STEP: u64 = 2;
@@ -60,6 +61,7 @@ pub(super) struct Before {
     /// The part of the charge that the handler may replace.
     estimated_steps: u64,
     reply_bytes: usize,
+    request_steps: u64,
 }
 
 impl Keyspace {
@@ -77,7 +79,7 @@ impl Keyspace {
             charge.steps += compact_search_steps(&Inputs { keyspace: self, command, db, args });
         }
         if self.can_undo() || self.write_set.is_some() {
-            self.charge_undo(command, db, args)?;
+            self.charge_undo(command, db, args, args.len())?;
         }
         self.budget.changed_compact = None;
 
@@ -85,32 +87,64 @@ impl Keyspace {
         if matches!(command.cost.kind, CostKind::Estimated(_)) {
             self.budget.note_built(charge.stored - command.cost.of_arguments(args).stored);
         }
-        Ok(Before { estimated_steps: reply.scanned(), reply_bytes: reply.size() })
+        let request_steps = self.budget.charged().steps;
+        Ok(Before { estimated_steps: reply.scanned(), reply_bytes: reply.size(), request_steps })
     }
 
     /// Refuses a write if the host has no room for what the undo log would keep of its keys.
     #[inline(never)]
-    fn charge_undo(&mut self, command: &Command, db: usize, args: &[&[u8]]) -> Result<(), Exceeded> {
+    fn charge_undo(
+        &mut self,
+        command: &Command,
+        db: usize,
+        args: &[&[u8]],
+        words: usize,
+    ) -> Result<(), Exceeded> {
         let is_limited = command.is_write() && !must_run(command) && self.level().charges_commands;
-        if !(is_limited && self.must_charge_undo(args.len())) {
+        if !(is_limited && self.must_charge_undo(words)) {
             return Ok(());
         }
 
         let positions = command.key_positions(args).unwrap_or_default();
-        let words = args.len() / positions.len().max(1);
+        let words = words / positions.len().max(1);
         let may_edit = command.group != Group::Generic;
         positions.iter().try_for_each(|at| self.charge_undo_of_key(db, args[*at], words, may_edit))
     }
 
+    /// A short command such as LREM may have edited all of its value. If the host has no room for that in the
+    /// undo log, the request has exceeded its limit and is rolled back.
+    #[inline(never)]
+    fn charge_undo_of_work(&mut self, command: &Command, db: usize, args: &[&[u8]], words: usize) {
+        // The others replace their value, or their commands are charged one by one.
+        let may_edit = !matches!(command.cost.kind, CostKind::Estimated(_) | CostKind::Script);
+        if may_edit && command.group != Group::Generic {
+            _ = self.charge_undo(command, db, args, words);
+        }
+    }
+
     /// Charges the work that a command has reported, its reply, and a change of encoding.
     #[inline]
-    pub(super) fn charge_outcome(&mut self, before: Before, db: usize, args: &[&[u8]], reply: &Reply<'_>) {
+    pub(super) fn charge_outcome(
+        &mut self,
+        before: Before,
+        command: &Command,
+        db: usize,
+        args: &[&[u8]],
+        reply: &Reply<'_>,
+    ) {
         if let Some(hash) = self.budget.changed_compact.take() {
             self.charge_conversion(db, args, hash);
         }
         self.budget.replace_steps(before.estimated_steps, reply.reported_steps(before.reply_bytes));
         if reply.work() > 0 {
             self.budget.note_temporary(reply.work() * PATH_STEP_BYTES);
+        }
+
+        if self.can_undo() || self.write_set.is_some() {
+            let steps = self.budget.charged().steps.saturating_sub(before.request_steps);
+            if let words @ 1.. = words_of_work(steps, reply.work()) {
+                self.charge_undo_of_work(command, db, args, words);
+            }
         }
     }
 

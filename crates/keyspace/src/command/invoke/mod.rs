@@ -83,7 +83,7 @@ impl Keyspace {
         match self.charge_command(command, db, args, reply) {
             Ok(before) => {
                 let executed = self.invoke_charged(command, call, reply);
-                self.charge_outcome(before, db, args, reply);
+                self.charge_outcome(before, command, db, args, reply);
                 executed
             }
             Err(limit) => {

@@ -60,6 +60,9 @@ pub(super) trait Calls<'a> {
         false
     }
 
+    /// Called if the interpreter's share of the host has no room for the reply to a command.
+    fn exceed_host_share(&mut self) {}
+
     /// Rejects an admitted command that this run may not execute.
     fn check_flags(&self, command: &'static Command, args: &[&[u8]]) -> Result<(), CommandError>;
 
@@ -100,6 +103,9 @@ pub(super) trait Calls<'a> {
             out.truncate(start);
             put_oversized_reply(out, bytes);
             conversion = Conversion::default();
+            if lacks_room || bytes_max < self.caller().0.settings.script_memory_max {
+                self.exceed_host_share();
+            }
         }
 
         if level.charges_commands {

@@ -200,6 +200,7 @@ pub(crate) fn run(
     let mut lines = reply.has_client().then(LogBuffer::default);
     ctx.keyspace.scripts.running = true;
     let (kind, level) = (Cell::new(ReplyKind::Read), ctx.keyspace.level());
+    let configured_memory = ctx.keyspace.settings.script_memory_max;
     let mut calls = ScriptCalls::new(ctx, declared_flags, reply.meter());
     let run = calls.run();
     let exceeded = Cell::new(None);
@@ -211,9 +212,18 @@ pub(crate) fn run(
     let failure = Cell::new(None);
     let failed = |error: &ScriptError| {
         failure.set(Some(Failure { is_out_of_memory: error.is_out_of_memory() }));
+        // The share of the host's memory is a limit of the request.
+        if run.memory < configured_memory && error.is_failed_allocation() {
+            exceeded.update(|limit| limit.or(Some(Exceeded::Memory)));
+        }
         exceeded.get().map_or_else(|| failed(error), Exceeded::script_error)
     };
     let ran = interpreter.run(code, job, run, &mut call, lines.as_mut(), &mut |result| {
+        // A script can return between its refused command and the next check of its budget.
+        if let Some(limit) = exceeded.get() {
+            reply.error(&limit.script_error());
+            return Ok(());
+        }
         put_result(result, kind.get(), level, &failed, reply)
     });
     let steps = if ran.is_ok() { interpreter.steps() } else { 0 };
@@ -228,6 +238,7 @@ pub(crate) fn run(
         // The size of the Lua heap differs between nodes, and the interpreter limits it. A loop of calls
         // leaves about a byte for each step.
         budget.note_temporary(steps.min(run.memory as u64));
+        exceeded.get().into_iter().for_each(|limit| budget.set_exceeded(limit));
         match failure.get() {
             Some(_) if steps >= run.steps => budget.set_exceeded(Exceeded::ScriptSteps),
             Some(Failure { is_out_of_memory: true }) => budget.set_exceeded(Exceeded::ScriptMemory),
@@ -406,6 +417,13 @@ impl<'a> Calls<'a> for ScriptCalls<'a> {
 
     fn has_exceeded_limit(&self) -> bool {
         self.keyspace.budget.exceeded().is_some()
+    }
+
+    /// A script that has only read can handle the error of its command, and has nothing to roll back.
+    fn exceed_host_share(&mut self) {
+        if self.kind == ReplyKind::Write {
+            self.keyspace.budget.set_exceeded(Exceeded::Memory);
+        }
     }
 
     fn check_flags(&self, command: &'static Command, args: &[&[u8]]) -> Outcome {

@@ -17,6 +17,7 @@ use crate::command::routing::{resolve_any, unwrap_once};
 use crate::entry::lock_conflict::Disposition;
 use crate::state::keyspace::Keyspace;
 use crate::state::observers::request_observer::{RequestFate, RequestKind};
+use crate::state::requests::rollback::UndoScope;
 use crate::state::transactions::access_set::WRITES_TOO_LARGE;
 
 /// The internal command that records the progress of a job in its shard.
@@ -147,32 +148,39 @@ impl Keyspace {
     /// Executes a job if this shard can do that alone. Also returns whether the job is left marked as
     /// running.
     fn call_here(&mut self, call: &Call<'_>) -> (CallResult, bool) {
-        let may_roll_back = match self.disposition_of_line(call.args) {
+        let scope = match self.disposition_of_line(call.args) {
             Disposition::Conflict | Disposition::Reroute => return (CallResult::CrossShard, false),
-            Disposition::MayReroute => {
-                self.begin_undo();
-                true
-            }
-            Disposition::Run
-                if call.runs_script() && (self.is_atomic(call.job) || self.may_be_denied(call.user())) =>
-            {
-                self.begin_undo_of_all_keys();
-                true
-            }
-            Disposition::Run => false,
+            Disposition::MayReroute => UndoScope::UsableKeys,
+            Disposition::Run if call.runs_script() && self.may_roll_back(call) => UndoScope::AllKeys,
+            Disposition::Run => return self.start_and_execute(call),
         };
+
+        let is_rolled_back = |keyspace: &mut Self| {
+            let trial = Call { refusal: None, meter: JobMeter::new(keyspace, call.user()), ..*call };
+            let (called, _) = keyspace.start_and_execute(&trial);
+            keyspace.scripts.take_steps();
+            keyspace.rolls_back(&trial, &called)
+        };
+        self.with_undo(scope, is_rolled_back, |keyspace| {
+            let (called, is_started) = keyspace.start_and_execute(call);
+            if keyspace.rolls_back(call, &called) {
+                keyspace.rollback();
+                keyspace.refund_memory();
+                return (called, false);
+            }
+            keyspace.end_undo();
+            (called, is_started)
+        })
+    }
+
+    /// Also returns whether it has marked the job as running.
+    fn start_and_execute(&mut self, call: &Call<'_>) -> (CallResult, bool) {
         let is_started = self.level().schedules_jobs_fairly;
         if is_started {
             self.change_queue(call.db, call.key, |queue| queue.start_call(call.job.number));
         }
         let called = self.execute_call(call);
-        let called = if self.has_rerouted() { CallResult::CrossShard } else { called };
-        if may_roll_back && self.rolls_back(call, &called) {
-            self.rollback();
-            return (called, false);
-        }
-        self.end_undo();
-        (called, is_started)
+        (if self.has_rerouted() { CallResult::CrossShard } else { called }, is_started)
     }
 
     fn execute_call(&mut self, call: &Call<'_>) -> CallResult {
@@ -210,10 +218,15 @@ impl Keyspace {
         self.level().owns_jobs && self.users().by_number(user).is_some_and(|user| !user.is_unrestricted())
     }
 
+    /// Whether [`Self::rolls_back`] can be true for a script that has all keys available.
+    fn may_roll_back(&self, call: &Call<'_>) -> bool {
+        self.level().charges_commands || self.is_atomic(call.job) || self.may_be_denied(call.user())
+    }
+
     fn rolls_back(&self, call: &Call<'_>, called: &CallResult) -> bool {
         match called {
             CallResult::Done | CallResult::RetryLater => false,
-            CallResult::Failed(_) => self.is_atomic(call.job),
+            CallResult::Failed(_) => self.is_atomic(call.job) || self.budget.must_roll_back_script(),
             CallResult::Paused { .. } | CallResult::CrossShard => true,
         }
     }

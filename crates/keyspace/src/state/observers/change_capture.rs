@@ -760,7 +760,7 @@ impl Keyspace {
         let record_bytes = if capture.into == CaptureTarget::Queue { JOB_BYTES } else { 0 };
         self.charge_bytes(word_bytes as u64 + record_bytes, 0);
         if self.regions().is_some() {
-            self.charge_effects(EFFECT_COPIES * word_bytes as u64, 0);
+            self.charge_effects(EFFECT_COPIES * word_bytes as u64);
         }
         if capture.into == CaptureTarget::Queue && self.live(db, hash, key).is_none() {
             let mut queue = Box::<Queue>::default();

@@ -57,7 +57,7 @@ use effect::{Effect, Origin};
 use history::{Fold, Histories, KeyHistory, KeyId, Lag, OwnedKeyId};
 use note::PendingNotes;
 use progress::Progress;
-use recorder::{Added, EffectMemory, Recorder};
+use recorder::Recorder;
 use run::Stored;
 use table::{Placement, RegionId, Service, TableId};
 
@@ -332,8 +332,8 @@ impl Regions {
     }
 
     /// Appends an effect of this region to the key's history and to the open changeset. With `compacts`, a
-    /// large changeset loses the effects that a new whole value supersedes, so that a script may replace a
-    /// key any number of times.
+    /// large changeset loses the effects that a new whole value supersedes, so that a script that replaces a
+    /// key many times sends few of them. Returns the capacity that the history has gained.
     pub(crate) fn add_own(
         &mut self,
         id: KeyId<'_>,
@@ -341,13 +341,12 @@ impl Regions {
         at_rest: impl FnOnce() -> Option<Stored>,
         effects: impl IntoIterator<Item = Effect>,
         compacts: bool,
-    ) -> Added {
+    ) -> u64 {
         const COMPACT_BYTES_MIN: usize = 8 << 20;
         /// Compaction reads the whole changeset, so it must free at least this fraction.
         const GAIN_DIVISOR: usize = 256;
 
         let mut open = std::mem::take(&mut self.core.open);
-        let mut freed = EffectMemory::default();
         let mut grown_bytes = 0;
 
         self.change_history(Target::Live, id, rules, at_rest, |history, fold| {
@@ -355,12 +354,9 @@ impl Regions {
                 let capacity = history.capacity_bytes();
                 if compacts
                     && open.len() > COMPACT_BYTES_MIN
-                    && let dropped @ 1.. = history.drop_superseded(&effect, open.len() / GAIN_DIVISOR, fold)
+                    && history.drop_superseded(&effect, open.len() / GAIN_DIVISOR, fold)
                 {
-                    let len = open.len();
                     changeset::remove_effects(&mut open, id.db, id.key, effect.time_ms);
-                    freed.in_histories += dropped + capacity - history.capacity_bytes();
-                    freed.in_changeset += (len - open.len()) as u64;
                 }
 
                 changeset::put_effect(&mut open, id.db, id.key, &effect);
@@ -370,7 +366,7 @@ impl Regions {
         });
 
         self.core.open = open;
-        Added { freed, grown_bytes }
+        grown_bytes
     }
 
     /// The live histories and the checkpoint. `None` in a removed region that has loaded a snapshot since.

@@ -56,8 +56,8 @@ pub(crate) struct Recorder {
     pub(crate) ignores_old_values: bool,
     /// The running change is no write of this region: it is an expiry, or it comes from another region.
     pub(crate) is_muted: bool,
-    /// Notes that may still be rolled back.
-    pub(crate) notes: Vec<Note>,
+    /// Notes that may still be rolled back, each with the length of `staged` at its time.
+    pub(crate) notes: Vec<(usize, Note)>,
     /// The keys that were installed while a rollback was possible.
     pub(crate) installed: Vec<OwnedKeyId>,
     /// What is known of the running command, script or transaction.
@@ -100,14 +100,6 @@ impl EffectMemory {
     pub(crate) fn total(self) -> u64 {
         self.in_histories + 2 * self.in_changeset
     }
-}
-
-/// What adding effects to a history has done to the memory, apart from the effects themselves.
-pub(crate) struct Added {
-    /// The earlier effects that they have superseded.
-    pub(crate) freed: EffectMemory,
-    /// The capacity that its list of effects has gained.
-    pub(crate) grown_bytes: u64,
 }
 
 /// One element of a batch.

@@ -88,9 +88,7 @@ impl Exceeded {
             }
             Self::Memory => ("OOM", "it needs more memory than request-memory-max allows"),
             Self::ScriptSteps => ("ERR", "a script took more steps than script-steps-max allows"),
-            Self::ScriptMemory => {
-                ("OOM", "a script needs more memory than script-memory-max or the host allows")
-            }
+            Self::ScriptMemory => ("OOM", "a script needs more memory than script-memory-max allows"),
         }
     }
 
@@ -101,7 +99,7 @@ impl Exceeded {
 
     pub(crate) fn script_error(self) -> CommandError {
         let (code, cause) = self.describe();
-        CommandError::new(format!("{code} the script was ended: {cause}. Its earlier writes stay."))
+        CommandError::new(format!("{code} the script was ended: {cause}. Its writes were rolled back."))
     }
 
     pub(crate) fn transaction_error(self) -> CommandError {
@@ -196,6 +194,13 @@ impl Budget {
         self.exceeded
     }
 
+    /// Whether a script outside a transaction must have no effect. Beyond `script-steps-max` or
+    /// `script-memory-max` it fails as with any other error, which the released versions promise.
+    pub(crate) fn must_roll_back_script(&self) -> bool {
+        matches!(self.exceeded, Some(Exceeded::Steps | Exceeded::EntrySteps | Exceeded::Memory))
+            && !is_injected(Bug::ScriptHalfApplied)
+    }
+
     pub(crate) fn set_exceeded(&mut self, limit: Exceeded) {
         self.exceeded.get_or_insert(limit);
         self.unchecked_steps = 0;
@@ -281,15 +286,6 @@ impl Budget {
     pub(crate) fn is_overdrawn(&self) -> bool {
         let Limits { steps, bytes, .. } = self.limits;
         self.request.steps > steps || self.request.stored > bytes.saturating_add(bytes / 2)
-    }
-
-    /// Takes back a part of what [`Keyspace::charge_retained`] has charged.
-    fn refund_retained(&mut self, bytes: u64) {
-        let request = &mut self.request;
-        let bytes = bytes.min(request.untracked).min(request.stored);
-        request.untracked -= bytes;
-        request.stored -= bytes;
-        request.measured = request.measured.min(request.stored);
     }
 
     /// Whether the entry may have stored so much that further jobs should wait for the next one.
@@ -417,12 +413,14 @@ impl Keyspace {
         self.reset_request();
     }
 
-    /// Takes back the memory of a request whose changes were rolled back. Its work stays.
+    /// Takes back the memory of a request whose changes were rolled back. Its work stays, and the rollback
+    /// adds to it.
     pub(crate) fn refund_memory(&mut self) {
         if !self.level().charges_commands {
             return;
         }
-        self.budget.request = Usage { steps: self.budget.request.steps, ..Usage::default() };
+        let Usage { steps, undo, .. } = self.budget.request;
+        self.budget.request = Usage { steps: steps + undo.rollback_steps(), ..Usage::default() };
         self.reset_request();
     }
 
@@ -472,15 +470,14 @@ impl Keyspace {
         }
     }
 
-    /// Charges the memory of effects that a region records, and takes back that of the `superseded` ones.
+    /// Charges the memory of effects that a region records.
     ///
     /// Effects do not count towards `maxmemory`. They take the same part of the request's limit as they take
     /// of the host's allowance.
-    pub(crate) fn charge_effects(&mut self, added: u64, superseded: u64) {
+    pub(crate) fn charge_effects(&mut self, added: u64) {
         let Limits { bytes, host_bytes, .. } = self.budget.limits;
         let parts = if host_bytes == u64::MAX { 1 } else { (host_bytes / bytes.max(1)).max(1) };
         self.charge_retained(added / parts);
-        self.budget.refund_retained(superseded / parts);
         self.budget.request.uncounted_effects += added - added / parts;
     }
 

@@ -20,4 +20,4 @@ pub(crate) mod removal_charges;
 pub(crate) mod request_limits;
 pub(crate) mod rollback;
 pub(in crate::state) mod string_undo;
-mod undo_charges;
+pub(crate) mod undo_charges;

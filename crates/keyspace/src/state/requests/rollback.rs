@@ -1,8 +1,9 @@
-//! Rollback of an element that turns out, while it runs, to need another shard or a locked key (R37).
+//! Rollback of an element that turns out, while it runs, to need another shard or a locked key (R37), or to
+//! exceed a limit (R218).
 //!
 //! The primitives that change keys save the old records, as they do for a snapshot scan. Clones share memory
-//! and take constant time. A command on a whole database is rejected before it runs, except in a job that has
-//! all keys available ([`Keyspace::begin_undo_of_all_keys`]).
+//! and take constant time. A command on a whole database is rejected before it runs, except under
+//! [`UndoScope::AllKeys`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -24,6 +25,7 @@ use crate::state::storage::database::WatchVersions;
 use crate::state::storage::hll_cache::HllCache;
 use crate::state::storage::key::Key;
 use crate::state::storage::table::Record;
+use crate::state::transactions::access_set::WritesMark;
 use crate::state::versions::retention::writes::ChangeKind;
 
 /// The memory of the undo records for a key that is created or deleted, without its name.
@@ -31,6 +33,15 @@ const EXISTENCE_CHANGE_BYTES: u64 = 96;
 
 /// The number of a database, and at its first swap its WATCH versions and its `swapped_version`.
 type SwappedDatabase = (usize, Option<(WatchVersions, u64)>);
+
+/// The keys that an element may use under an undo log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UndoScope {
+    /// Those of this shard that are not locked. For any other, the element is rerouted.
+    UsableKeys,
+    /// All keys are here and none is locked. Commands on whole databases run, and can be undone.
+    AllKeys,
+}
 
 /// The state before one change.
 #[derive(Debug)]
@@ -70,16 +81,16 @@ enum UndoRecord {
 pub(crate) struct UndoLog {
     /// Whether the element has accessed a key that is locked or in another shard.
     rerouted: Arc<AtomicBool>,
-    /// All keys are in this shard and none is locked, so the element cannot be rerouted.
-    has_all_keys: bool,
+    scope: UndoScope,
     changes: Vec<UndoRecord>,
     strings: EditedStrings,
     /// The ranges of the running [`Keyspace::modify_ranges`].
     next_edit: Option<Vec<Range<usize>>>,
     version: u64,
-    /// The records of a workspace have the versions of their shards, which cannot be compared with `version`.
-    is_in_workspace: bool,
-    /// In a workspace, the keys whose first state is saved.
+    /// In a workspace, its writes for the shards so far.
+    workspace: Option<WritesMark>,
+    /// In a workspace, the keys whose first state is saved. Its records have the versions of their shards,
+    /// which cannot be compared with `version`.
     saved_keys: BTreeSet<(usize, Box<[u8]>)>,
     swapped_databases: BTreeSet<usize>,
     last_token: u64,
@@ -101,11 +112,15 @@ impl UndoLog {
         !self.swapped_databases.is_empty()
     }
 
+    pub(in crate::state) fn has_string_parts(&self) -> bool {
+        !self.strings.is_empty()
+    }
+
     /// Called before a record is changed or deleted.
     pub(in crate::state) fn save_old(&mut self, db: usize, hash: u64, record: &Record, kind: ChangeKind) {
         let ranges = self.next_edit.take().or_else(|| (kind == ChangeKind::Expiry).then(Vec::new));
         let saved_bytes = self.strings.take(db, record);
-        let is_first_change = match self.is_in_workspace {
+        let is_first_change = match self.workspace.is_some() {
             true => self.saved_keys.insert((db, record.key.as_bytes().into())),
             // A higher version means that this element has already changed the record.
             false => record.version() <= self.version,
@@ -139,7 +154,7 @@ impl Keyspace {
     }
 
     /// Starts the undo log for one element.
-    pub(crate) fn begin_undo(&mut self) {
+    pub(crate) fn begin_undo(&mut self, scope: UndoScope) {
         assert!(self.observers.undo.is_none(), "only one undo log is active at a time");
         // Pending CDC changes belong to earlier elements.
         self.flush_captures();
@@ -153,12 +168,12 @@ impl Keyspace {
         self.timers.begin_undo();
         self.observers.undo = Some(Box::new(UndoLog {
             rerouted: Arc::default(),
-            has_all_keys: false,
+            scope,
             changes: Vec::new(),
             strings: EditedStrings::default(),
             next_edit: None,
             version: self.meta.version,
-            is_in_workspace: self.access_set.is_some(),
+            workspace: self.access_set.as_ref().map(|set| set.mark_writes()),
             saved_keys: BTreeSet::new(),
             swapped_databases: BTreeSet::new(),
             last_token: self.meta.last_token,
@@ -173,41 +188,65 @@ impl Keyspace {
         }));
     }
 
-    /// As [`Self::begin_undo`], in the only shard while nothing is locked. Commands on whole databases run,
-    /// and can be undone.
-    pub(crate) fn begin_undo_of_all_keys(&mut self) {
-        self.begin_undo();
-        if let Some(undo) = &mut self.observers.undo {
-            undo.has_all_keys = true;
+    /// Starts an undo log for a request that has just begun, and calls `run`, which must end the log.
+    ///
+    /// A lost-writes file must not observe a request that is rolled back. While one is written,
+    /// `is_rolled_back` therefore executes the request as a dry run first.
+    #[inline]
+    pub(crate) fn with_undo<T>(
+        &mut self,
+        scope: UndoScope,
+        is_rolled_back: impl FnOnce(&mut Self) -> bool,
+        run: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let mut is_unobserved = false;
+        if self.lists_lost_writes() {
+            is_unobserved = self.dry_run_in(scope, is_rolled_back);
+            self.budget.forget_dry_run();
         }
+
+        self.begin_undo(scope);
+        let result = self.unobserved_if(is_unobserved, run);
+        debug_assert!(!self.can_undo(), "the undo log has ended");
+        result
+    }
+
+    /// Whether the journal writes a lost-writes file. What it notes for that file cannot be undone.
+    pub(crate) fn lists_lost_writes(&self) -> bool {
+        self.observers.journal.as_ref().is_some_and(|journal| journal.deferred.is_some())
+    }
+
+    /// Calls `run`, without the journal if `is_unobserved`. It must then roll back all its changes.
+    #[inline]
+    pub(crate) fn unobserved_if<T>(&mut self, is_unobserved: bool, run: impl FnOnce(&mut Self) -> T) -> T {
+        let journal = self.observers.journal.take_if(|_| is_unobserved);
+        let result = run(self);
+        if journal.is_some() {
+            self.observers.journal = journal;
+        }
+        result
     }
 
     /// Runs commands whose keys are all available, and rolls them back. A workspace keeps only their lookups.
     pub(crate) fn dry_run<T>(&mut self, run: impl FnOnce(&mut Self) -> T) -> T {
-        self.begin_undo_of_all_keys();
-        // What the journal notes for the lost-writes file cannot be undone.
-        let journal = self.observers.journal.take();
-        let writes = self.access_set.as_mut().map(|set| {
-            (std::mem::take(&mut set.steps), set.captures.clone(), set.is_too_large, set.remote.position())
-        });
-        let had_outdated_listings = self.access_set.as_ref().is_some_and(|set| set.has_outdated_listings());
+        self.dry_run_in(UndoScope::AllKeys, run)
+    }
+
+    fn dry_run_in<T>(&mut self, scope: UndoScope, run: impl FnOnce(&mut Self) -> T) -> T {
+        self.begin_undo(scope);
         // The watched keys are noted before a transaction starts. Older cluster versions lose them.
         let recorder =
             self.regions().map(|regions| &regions.recorder).filter(|_| self.level().charges_commands);
         let noted = recorder.map(|recorder| (recorder.reads.clone(), recorder.transaction));
-        let result = run(self);
-        self.rollback_request();
+
+        let result = self.unobserved_if(true, |keyspace| {
+            let result = run(keyspace);
+            keyspace.rollback_request();
+            result
+        });
 
         if let Some((regions, noted)) = self.observers.regions.as_mut().zip(noted) {
             (regions.recorder.reads, regions.recorder.transaction) = noted;
-        }
-
-        self.observers.journal = journal;
-        if let Some((set, writes)) = self.access_set.as_mut().zip(writes) {
-            let position;
-            (set.steps, set.captures, set.is_too_large, position) = writes;
-            set.remote.rewind(position);
-            set.restore_listings(had_outdated_listings);
         }
         result
     }
@@ -222,9 +261,9 @@ impl Keyspace {
         self.refund_memory();
     }
 
-    /// Whether the undo log was started by [`Self::begin_undo_of_all_keys`].
+    /// Whether an undo log of [`UndoScope::AllKeys`] is active.
     pub(crate) fn undoes_all_keys(&self) -> bool {
-        self.observers.undo.as_ref().is_some_and(|undo| undo.has_all_keys)
+        self.observers.undo.as_ref().is_some_and(|undo| undo.scope == UndoScope::AllKeys)
     }
 
     /// A shared flag that is set as soon as the element accesses a key that is locked or in another shard.
@@ -255,7 +294,14 @@ impl Keyspace {
         self.meta.sessions.end_undo(false);
         self.timers.end_undo(false);
         self.events.restore(undo.events, false);
-        drop(undo.changes);
+        for change in undo.changes {
+            // The log is the last owner of a value that was deleted or replaced.
+            if let UndoRecord::Record { record, .. } = change
+                && !record.value.is_compact()
+            {
+                self.free_lazily(record.value);
+            }
+        }
         self.bound_memory(&[]);
     }
 
@@ -268,8 +314,8 @@ impl Keyspace {
         for before in undo.changes.into_iter().rev() {
             self.undo_change(before);
         }
-        if let Some(access_set) = &mut self.access_set {
-            access_set.forget_origins();
+        if let Some((access_set, mark)) = self.access_set.as_mut().zip(undo.workspace) {
+            access_set.rollback_to(mark);
         }
         self.scripts.end_undo(true);
         self.meta.leases.end_undo(true);

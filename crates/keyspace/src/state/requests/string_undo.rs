@@ -47,6 +47,10 @@ fn long_string(record: &Record) -> Option<&[u8]> {
 }
 
 impl EditedStrings {
+    pub(in crate::state) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Removes a key, and returns the size of its undo records.
     pub(in crate::state) fn take(&mut self, db: usize, record: &Record) -> Option<usize> {
         long_string(record).and_then(|_| self.0.remove(&(db, record.key.as_bytes().into())))

@@ -10,7 +10,8 @@ use quorate_data::size::JOB_BYTES;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
-use super::budget::{Exceeded, SPECULATION_BYTES_MAX};
+use super::budget::{BYTES_PER_STEP, Exceeded, SPECULATION_BYTES_MAX};
+use super::removal_charges::MEMBER_STEPS;
 use crate::state::keyspace::Keyspace;
 
 /// The first words of a request's writes are not estimated, so that a short request pays no lookups.
@@ -24,11 +25,29 @@ const PART_BYTES_PER_WORD: u64 = 512;
 /// What one write copies at least in a list or a stream, whose elements are packed into nodes.
 const NODE_BYTES: u64 = 4 << 10;
 
+/// A command that edits many places of a value counts as one word for this much of its work.
+const STEPS_PER_WORD: u64 = PART_BYTES_PER_WORD / BYTES_PER_STEP;
+/// Each step of a JSON path may lead to another node.
+const WORDS_PER_PATH_STEP: u64 = NODE_BYTES / PART_BYTES_PER_WORD;
+
+/// The words that would copy as much of a value as a command with this work, or 0 if its own words cover it.
+pub(crate) fn words_of_work(steps: u64, path_steps: u64) -> usize {
+    let words = steps / STEPS_PER_WORD + path_steps * WORDS_PER_PATH_STEP;
+    if words * PART_BYTES_PER_WORD > FIRST_PART_BYTES { words as usize } else { 0 }
+}
+
 /// An estimate of the undo log of a request. It depends only on the commands and the contents (R204).
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct UndoUsage {
     written_words: u64,
     bytes: u64,
+}
+
+impl UndoUsage {
+    /// The work of a rollback. Without it, one entry could flush and restore a database any number of times.
+    pub(super) fn rollback_steps(self) -> u64 {
+        self.bytes / KEY_BYTES * MEMBER_STEPS
+    }
 }
 
 /// For each written key, by database and hash, how many bytes of its old value are still shared.
@@ -110,9 +129,7 @@ impl Keyspace {
 
     /// Returns whether the host has room for the undo log.
     fn add_undo_bytes(&mut self, added: u64) -> bool {
-        let usage = self.budget.undo_usage();
-        usage.bytes += added;
-        let bytes = usage.bytes;
+        let bytes = self.budget.undo_usage().bytes + added;
 
         // Half of the allowance always has room. Beyond it, only serial execution can decide. A speculation
         // also makes these copies itself, on each worker thread.
@@ -122,6 +139,10 @@ impl Keyspace {
                 return false;
             }
         }
-        self.budget.host_has_room(bytes) || is_injected(Bug::UndoLogUncharged)
+        let has_room = self.budget.host_has_room(bytes) || is_injected(Bug::UndoLogUncharged);
+        if has_room {
+            self.budget.undo_usage().bytes = bytes;
+        }
+        has_room
     }
 }

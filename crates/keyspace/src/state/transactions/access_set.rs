@@ -8,8 +8,8 @@ use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
 
 use super::copies::{Copies, name_bytes};
-use super::remote_keys::RemoteKeys;
 use super::remote_keys::listings::ListingQuery;
+use super::remote_keys::{Position, RemoteKeys};
 use crate::state::observers::change_capture::Capture;
 use crate::state::sharding::slot_map::SlotMap;
 
@@ -91,7 +91,7 @@ struct Lookups {
     whole: BTreeSet<Box<[u8]>>,
     /// A command has depended on all keys, or has changed the state that all shards share.
     has_needed_all: bool,
-    /// As `has_needed_all`, but without the commands of a dry run, whose changes are rolled back.
+    /// As `has_needed_all`, but without the commands whose changes were rolled back.
     has_outdated_listings: bool,
     /// An unmet need for all keys.
     needs_all: Option<AllKeys>,
@@ -151,7 +151,7 @@ impl AccessSet {
     /// Clears the lookups and writes of the previous run. Loaded keys stay.
     pub(crate) fn begin_run(&mut self) {
         *self.lookups() = Lookups::default();
-        self.forget_origins();
+        self.origins.clear();
         self.running.clear();
         self.guessed.clear();
         self.named_remote.clear();
@@ -270,9 +270,39 @@ impl AccessSet {
         let swapped = [(a, self.origin_of(b)), (b, self.origin_of(a))];
         self.origins.extend(swapped);
     }
+}
 
-    /// Called at a rollback. Forgetting too much is safe: the run then asks for keys that it does not need.
-    pub(crate) fn forget_origins(&mut self) {
+/// The writes of a run at the start of an undo log.
+#[derive(Debug)]
+pub(crate) struct WritesMark {
+    /// The length of each shard's steps.
+    step_bytes: BTreeMap<usize, usize>,
+    is_too_large: bool,
+    captures: Vec<Capture>,
+    calls: Position,
+    has_outdated_listings: bool,
+}
+
+impl AccessSet {
+    pub(crate) fn mark_writes(&self) -> WritesMark {
+        WritesMark {
+            step_bytes: self.steps.iter().map(|(shard, steps)| (*shard, steps.len())).collect(),
+            is_too_large: self.is_too_large,
+            captures: self.captures.clone(),
+            calls: self.remote.position(),
+            has_outdated_listings: self.has_outdated_listings(),
+        }
+    }
+
+    /// Drops the writes since the mark. The lookups stay.
+    pub(crate) fn rollback_to(&mut self, mark: WritesMark) {
+        self.steps.retain(|shard, steps| {
+            mark.step_bytes.get(shard).inspect(|bytes| steps.truncate(**bytes)).is_some()
+        });
+        (self.is_too_large, self.captures) = (mark.is_too_large, mark.captures);
+        self.remote.rewind(mark.calls);
+        self.lookups().has_outdated_listings = mark.has_outdated_listings;
+        // Forgetting too much is safe: the run then asks for keys that it does not need.
         self.origins.clear();
     }
 }
@@ -364,13 +394,8 @@ impl AccessSet {
         self.offers_listings && self.loaded_shards.is_empty() && !self.has_outdated_listings()
     }
 
-    pub(crate) fn has_outdated_listings(&self) -> bool {
+    fn has_outdated_listings(&self) -> bool {
         self.lookups().has_outdated_listings
-    }
-
-    /// Called after a dry run, with the result of [`Self::has_outdated_listings`] from before it.
-    pub(crate) fn restore_listings(&mut self, were_outdated: bool) {
-        self.lookups().has_outdated_listings = were_outdated;
     }
 
     /// Whether the workspace knows the current state of a key by itself.

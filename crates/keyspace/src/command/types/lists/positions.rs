@@ -10,6 +10,9 @@ use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::observers::events::NotifyFlags;
 
+/// The size of a full node of packed elements.
+const NODE_BYTES_MAX: usize = 8 << 10;
+
 /// `LINDEX key index`
 pub(crate) fn lindex(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let Some(list) = ctx.get_list(ctx.arg(1))? else {
@@ -93,6 +96,9 @@ pub(crate) fn lrem(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     }
     reply.count(found.len());
     let leaves_none = found.len() == list.len();
+    // Each removal rewrites a node, and an undo log keeps the old one.
+    let rewritten_bytes = list.element_bytes().min(found.len().saturating_mul(NODE_BYTES_MAX));
+    ctx.keyspace.budget.add_steps(rewritten_bytes as u64 / BYTES_PER_STEP);
     if !found.is_empty() {
         ctx.notify(NotifyFlags::LIST, "lrem", key);
     }

@@ -15,7 +15,7 @@ pub(super) struct Locked {
 }
 
 impl Both {
-    fn with_locks(seed: u64) -> Self {
+    pub(super) fn with_locks(seed: u64) -> Self {
         let mut both = Self::new(seed);
         both.locked = Some(Locked { copy_bytes_max: u64::MAX, has_loaded_all: false });
         both

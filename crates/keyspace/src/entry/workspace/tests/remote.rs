@@ -233,6 +233,20 @@ fn a_small_request_on_large_values_moves_few_bytes() {
 }
 
 #[test]
+fn a_script_beyond_a_limit_writes_to_no_shard() {
+    for mut both in [Both::new(1), Both::with_locks(1), with_large_values()] {
+        both.run_text("\0directory.set config.request-memory-max 4000000");
+        let reply = both.run_text(
+            "EVAL redis.call('SET','a{0}',1)_redis.call('RPUSH','list{1}','x')_redis.call('DEL','hash{2}')_\
+             redis.call('PUBLISH','c','m')_redis.call('SETBIT','text{2}',8e7,1) 0",
+        );
+        assert!(reply.starts_with("-OOM the script was ended"), "{reply}");
+        assert_eq!(both.run_text("EXISTS a{0}"), ":0\\r\\n");
+        both.compare();
+    }
+}
+
+#[test]
 fn a_script_that_loops_on_a_guess_makes_few_calls() {
     let mut both = with_large_values();
     both.run_text("HSET hash{1} 5 x; SET n{2}5 x; LSET list{2} 2 end");

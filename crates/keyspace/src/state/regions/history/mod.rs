@@ -254,11 +254,10 @@ impl KeyHistory {
     }
 
     /// Drops the effects that have the changeset and the time of `next`, if that replaces the whole value and
-    /// they take `bytes_min`. No effect of another region can come between them. Returns their memory, or 0
-    /// if they stay.
-    pub(crate) fn drop_superseded(&mut self, next: &Effect, bytes_min: usize, fold: &mut Fold<'_>) -> u64 {
+    /// they take `bytes_min`. No effect of another region can come between them. Returns whether it has.
+    pub(crate) fn drop_superseded(&mut self, next: &Effect, bytes_min: usize, fold: &mut Fold<'_>) -> bool {
         if !next.op().is_whole() || self.lag != Lag::Effects(0) {
-            return 0;
+            return false;
         }
 
         let is_superseded = |effect: &Effect| {
@@ -268,13 +267,13 @@ impl KeyHistory {
         let bytes: u64 =
             self.effects.iter().rev().take_while(|effect| is_superseded(effect)).map(bytes_of).sum();
         if bytes < bytes_min as u64 {
-            return 0;
+            return false;
         }
 
         let dropped: u64 = self.effects.iter().filter(|effect| is_superseded(effect)).map(bytes_of).sum();
         fold.folded_bytes += dropped;
         self.effects.retain(|effect| !is_superseded(effect));
-        dropped
+        true
     }
 
     /// Appends an effect of another region, which the value of the clients lacks.

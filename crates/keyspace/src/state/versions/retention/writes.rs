@@ -208,20 +208,18 @@ impl Keyspace {
         if !self.observers.writes.touched.is_empty() {
             self.weigh_command(args);
         }
-        match &self.observers.undo {
-            None if self.observers.writes.weight >= WEIGHT_MAX
-                || self.observers.excess_bytes() > WEIGHT_MAX =>
-            {
-                self.settle_writes();
-                self.enforce_history_limit();
-            }
-            // The undo log holds the old values anyway, but the history also has a record for each change. A
-            // rollback needs its swaps.
-            Some(undo) if !undo.has_swapped() && self.observers.excess_bytes() > WEIGHT_MAX => {
-                self.settle_writes();
-                while self.observers.excess_bytes() > 0 && self.drop_oldest_change() {}
-            }
-            _ => {}
+        let is_heavy = self.observers.writes.weight >= WEIGHT_MAX;
+        let must_count = match &self.observers.undo {
+            None => is_heavy,
+            // A rollback needs the swaps in the history.
+            Some(undo) if undo.has_swapped() => return,
+            // The undo log holds the old values anyway, except the long strings of which it has only parts,
+            // and flushed keys.
+            Some(undo) => is_heavy && (undo.has_string_parts() || self.observers.flushed.tracks_growth()),
+        };
+        if must_count || self.observers.excess_bytes() > WEIGHT_MAX {
+            self.settle_writes();
+            self.enforce_history_limit();
         }
     }
 
