@@ -85,6 +85,24 @@ fn old_values_are_dropped_within_a_script() {
     }
 }
 
+#[test]
+fn old_values_are_dropped_after_a_swap_that_may_be_rolled_back() {
+    let _alone = exclusive();
+    for (last_call, keys_of_db_0) in [("", 0), ("redis.call('setbit','k',4e9,1)", 100)] {
+        let mut node = Node::new();
+        node.repeat("SETRANGE s# 900000 x", 1..=100);
+        node.run(&[&format!("\0directory.set config.request-memory-max {}", 400 * MB)]);
+        node.set_history(HOUR_MS, 4 * MB);
+        node.run(&["SWAPDB 2 3"]);
+
+        let edits = "for~i=1,100~do~redis.call('setrange','s'..i,900000,'y')~end";
+        let script = format!("EVAL redis.call('swapdb',0,1)~redis.call('select',1)~{edits}~{last_call} 0");
+        let grown = growth(&mut node, &script, 1);
+        assert!(grown < 4 * MB + LAZY_FREE_BYTES_MAX + WORKING_BYTES, "{grown}");
+        assert_eq!(node.keyspace.stats(0).keys, keys_of_db_0);
+    }
+}
+
 /// The growth when a script rewrites 60 documents of 1 MB, whose sizes stay the same.
 fn growth_by_wide_paths(bug: Option<Bug>) -> usize {
     let _alone = exclusive();

@@ -108,10 +108,6 @@ pub(crate) struct UndoLog {
 }
 
 impl UndoLog {
-    pub(in crate::state) fn has_swapped(&self) -> bool {
-        !self.swapped_databases.is_empty()
-    }
-
     pub(in crate::state) fn has_string_parts(&self) -> bool {
         !self.strings.is_empty()
     }

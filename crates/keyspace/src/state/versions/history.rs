@@ -367,7 +367,8 @@ impl History {
         self.database_changes.push_back(DatabaseChange { time_ms, next, author, kind });
     }
 
-    /// Reverts the last call of [`Self::swapped`].
+    /// Reverts the last call of [`Self::swapped`]. If the limit has dropped that swap, it has dropped all
+    /// earlier database changes too.
     pub(in crate::state) fn undo_swap(&mut self, a: usize, b: usize) {
         self.generations.swap(a, b);
         self.database_changes.pop_back();

@@ -211,8 +211,6 @@ impl Keyspace {
         let is_heavy = self.observers.writes.weight >= WEIGHT_MAX;
         let must_count = match &self.observers.undo {
             None => is_heavy,
-            // A rollback needs the swaps in the history.
-            Some(undo) if undo.has_swapped() => return,
             // The undo log holds the old values anyway, except the long strings of which it has only parts,
             // and flushed keys.
             Some(undo) => is_heavy && (undo.has_string_parts() || self.observers.flushed.tracks_growth()),
